@@ -395,7 +395,7 @@ impl Claim {
     /// would have raised the counters of a majority above our token. So if a majority is at exactly our token, no other
     /// client has held the lock in between.
     ///
-    /// With a generated owner token (the attempt ID is empty), the lock is not expected to be shared, so the counter is
+    /// With a generated owner token (the attempt ID is empty), the lock is not expected to be joined, so the counter is
     /// not checked.
     fn accepts_counter(&self, state: &ClaimState, counter: u64) -> bool {
         let token = state.lease.as_ref().map(|lease| lease.token);

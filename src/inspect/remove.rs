@@ -14,7 +14,7 @@ use crate::{
         release::hashed_release_id,
         tally::RoundSummary,
     },
-    engine::Engine,
+    engine::{Engine, outage::QuorumHealth},
     error::{Error, Result},
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
@@ -26,17 +26,28 @@ pub(crate) async fn release_by_owner(
     owner: &OwnerToken,
 ) -> Result<()> {
     engine.check_open()?;
-    // The attempt ID of a chosen owner is in the fence, so an unfenced manager must read that too.
-    let is_unfenced = engine.settings.unfenced && owner.looks_generated();
-    let key = Arc::new(engine.build_key(key, engine.settings.fencing(is_unfenced))?);
-    let status = inspect_key(engine, key.clone()).await?;
+    let read = async |is_unfenced| {
+        let key = Arc::new(engine.build_key(key.clone(), engine.settings.fencing(is_unfenced))?);
+        Ok::<_, Error>((inspect_key(engine, key.clone()).await?, key))
+    };
+    // The attempt ID of a chosen owner is in the fence, so even an unfenced manager reads that if it can.
+    let may_skip_fence = |error: &Error| {
+        let is_permanent =
+            error.is_config() || matches!(error.into(), QuorumHealth::PermanentFailure);
+        engine.settings.unfenced && owner.looks_generated() && is_permanent
+    };
+    let (status, key) = match read(false).await {
+        Err(error) if may_skip_fence(&error) => read(true).await?,
+        result => result?,
+    };
     if status.readers().iter().any(|reader| reader.owner_token() == Some(owner)) {
         return release_reader(engine, reader_key(engine, &key.name)?, owner).await;
     }
     let attempt_id = find_attempt(engine, &key, &status, owner)?;
     let identity = Identity { key, owner: owner.clone(), attempt_id };
     // The counter is this lock's token only if the lock has written it.
-    let is_fenced = !attempt_id.is_empty() || status.taken_at().is_some();
+    let is_marked_held = |vote: &NodeVote| vote.state.as_ref().is_ok_and(|state| state.is_held);
+    let is_fenced = status.votes().iter().any(is_marked_held) || status.taken_at().is_some();
     let token = status.fencing_token().filter(|_| is_fenced);
     let release_id = token.map_or_else(|| hashed_release_id(&identity), u64::from);
     release_on_majority(engine, &identity, release_id).await

@@ -118,8 +118,8 @@ impl LockRequest {
     /// Takes the lock as a *reader*, which holds it together with other readers. Any ordinary lock on the same key is a
     /// *writer*, and excludes all readers.
     ///
-    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it.
-    /// So a task that takes the same shared lock twice can deadlock, as with tokio's `RwLock`.
+    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it,
+    /// unless it is unfenced or otherwise [outside the order of waiters](crate::guide::using#fairness). So a task that takes the same shared lock twice can deadlock, as with tokio's `RwLock`.
     ///
     /// A reader's [fencing token](LockGuard::fencing_token) is higher than that of every earlier writer, and lower than
     /// that of every later one. Among readers, tokens are neither unique nor ordered.
@@ -184,7 +184,7 @@ impl LockRequest {
     }
 
     /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters. A
-    /// [reader](Self::shared) is refused while a writer is waiting.
+    /// [reader](Self::shared) is refused if a writer has been waiting for 100 ms.
     ///
     /// # Cancel safety
     ///

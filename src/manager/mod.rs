@@ -248,7 +248,8 @@ impl LockManager {
     /// Releases the lock that `owner` holds on `key`, alone or as a reader, without its guard.
     ///
     /// This method reads the key and then releases what it has read, so it never deletes a lock that the same owner
-    /// acquires later. A guard that still exists for the lock stays valid until its next extend or renewal, so use this
+    /// acquires later. (That does not hold for another library that reuses a value, or if the Redis user may not read the
+    /// fencing counter.) A guard that still exists for the lock stays valid until its next extend or renewal, so use this
     /// only once the holder has stopped its work. Unlike [`LockGuard::release`], it ignores `min_hold` and is not retried
     /// in the background.
     ///

@@ -53,7 +53,7 @@ impl ReaderList {
         key_ttl: Duration,
     ) -> impl Iterator<Item = (&OwnerToken, Duration)> {
         let now = self.last_end().saturating_sub(key_ttl);
-        let live = self.readers.iter().filter(move |reader| reader.end > now);
+        let live = self.readers.iter().filter(move |reader| reader.end >= now);
         live.map(move |reader| (&reader.owner, reader.end.saturating_sub(now)))
     }
 }
@@ -71,9 +71,9 @@ mod tests {
     #[test]
     fn remaining_times_count_back_from_expiry_of_key() {
         let list = parse("readers \u{1}7\na\t1000\nb\t4000\nc\t9000").unwrap();
-        let live = list.live_readers(Duration::from_secs(8));
+        let live = list.live_readers(Duration::from_secs(7));
         let live: Vec<_> = live.map(|(owner, ttl)| (owner.as_str(), ttl.as_secs())).collect();
-        assert_eq!((list.floor, live), (7, vec![("b", 3), ("c", 8)]));
+        assert_eq!((list.floor, live), (7, vec![("b", 2), ("c", 7)]));
     }
 
     #[test]

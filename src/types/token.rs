@@ -30,7 +30,8 @@ const MAX_NAME_BYTES: usize = 128;
 ///
 /// Pass the token to the resource that the lock protects, and have the resource reject any token lower than the highest
 /// one it has seen. A holder that has lost the lock without noticing then cannot overwrite its successor's work
-/// (Kleppmann, "How to do distributed locking", 2016).
+/// (Kleppmann, "How to do distributed locking", 2016). The readers of a shared lock need
+/// [a different check](crate::guide::correctness#tokens-of-readers).
 ///
 /// ```
 /// use redlatch::FencingToken;

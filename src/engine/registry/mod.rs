@@ -172,10 +172,11 @@ impl Registry {
     /// Whether this manager holds `key` exclusively or is acquiring it so. A lost lock does not count, even if its guard
     /// still exists.
     pub(crate) fn is_held_locally(&self, key: &Key) -> bool {
-        lock(&self.state)
-            .claims
-            .for_key(&key.name)
-            .any(|claim| !claim.identity.key.is_shared && !claim.is_withdrawn() && !claim.is_lost())
+        let state = lock(&self.state);
+        // The oldest live claim decides, so that this need not visit a thousand readers.
+        let oldest =
+            state.claims.for_key(&key.name).find(|claim| !claim.is_withdrawn() && !claim.is_lost());
+        oldest.is_some_and(|claim| !claim.identity.key.is_shared)
     }
 
     /// The generated owner tokens of this manager's attempts on `key` that have not won the lock, because they are still

@@ -58,7 +58,8 @@ local pttl = redis.call('PTTL', lock_key)
 local floor = pttl >= 0 and string.match(value, '^' .. PREFIX .. '(%d+)\n')
 local is_exclusive = value and not floor
 local now = floor and last_end(value) - pttl or 0
-local lines = floor and string.sub(value, first_line_after(value, now)) or ''
+-- Like a key, a line lasts through its last millisecond.
+local lines = floor and string.sub(value, first_line_after(value, now - 1)) or ''
 local line_start = '\n' .. owner .. '\t'
 local own_end
 local from, to = string.find(lines, line_start, 1, true)
@@ -72,11 +73,12 @@ local fence_pttl = redis.call('PTTL', fence_key)
 -- release there.
 if own_end and fence_pttl >= 0 then redis.call('PEXPIRE', fence_key, math.max(fence_pttl, pttl + 1)) end
 
--- Writes the list and its expiry. The PTTL is read again, or the script's own time would be added to every lease.
+-- Writes the list and its expiry with one command, because the two together give the node's time.
 local function store_lines()
-  local ttl = last_end(lines)
-  if value then ttl = math.max(redis.call('PTTL', lock_key) + ttl - last_end(value), 1) end
-  redis.call('SET', lock_key, PREFIX .. floor .. lines, 'PX', ttl)
+  local list, shift = PREFIX .. string.format('%.0f', floor) .. lines, last_end(lines) - last_end(value or '')
+  if shift == 0 then return redis.call('SET', lock_key, list, 'KEEPTTL') end
+  -- The PTTL is read again, or the script's own time would be added to every lease.
+  return redis.call('SET', lock_key, list, 'PX', value and math.max(redis.call('PTTL', lock_key) + shift, 1) or shift)
 end
 
 if mode == 'release' then
@@ -122,7 +124,9 @@ end
 
 -- The token is compared with the floor and not with the counter, so that other readers cannot change what this node
 -- reports. The counter is written first: an error must not leave a new line behind.
-floor = floor or string.format('%.0f', counter)
+floor = tonumber(floor) or counter
+-- A node that has lost its data must not give later readers a token below that of an earlier writer.
+if mode == 'heal' then floor = math.max(floor, token - 1) end
 token = math.max(floor + 1, token)
 local new_fence = turn_flag .. string.format('%.0f', math.max(counter, token))
 redis.call('SET', fence_key, new_fence, 'PX', math.max(fence_pttl, fence_ttl))

@@ -226,6 +226,7 @@ async fn ticket_of_reader_cannot_be_adopted(fixture: Fixture) {
 async fn inspect_and_list_show_readers(fixture: Fixture) {
     let manager = fixture.manager();
     let _anna = reader(&manager).holder("anna").await.unwrap();
+    fixture.wait_until_set("k").await;
     let bert = reader(&manager).holder("bert").ttl(2 * LONG_TTL).await.unwrap();
     let listed = manager.list("*", 10).await.unwrap().remove("k").unwrap();
     for status in [manager.inspect("k").await.unwrap(), listed] {
@@ -279,9 +280,13 @@ fn blocking_calls_take_shared_lock(fixture: Fixture) {
 
 async fn stored_list_has_documented_format_and_excludes_set_nx(fixture: Fixture) {
     let manager = fixture.manager();
-    let floor = manager.lock("k").await.unwrap().fencing_token();
+    let writer = manager.lock("k").await.unwrap();
+    fixture.wait_until_set("k").await;
+    let floor = writer.fencing_token();
+    drop(writer);
+    fixture.wait_until_deleted("k").await;
     let guard = reader(&manager).await.unwrap();
-    manager.inspect("k").await.unwrap();
+    fixture.wait_until_set("k").await;
     let expected = format!("readers \u{1}{floor}\n{}\t600000", guard.owner_token().as_str());
     for server in fixture.servers() {
         assert_eq!(server.get("k").as_ref(), Some(&expected));
@@ -330,7 +335,13 @@ async fn full_list_refuses_further_readers(fixture: Fixture) {
 async fn full_server_extends_and_releases_readers_but_adds_none(fixture: Fixture) {
     let manager = fixture.manager();
     let guards = [reader(&manager).await.unwrap(), reader(&manager).await.unwrap()];
-    assert_eq!(reader_count(&manager).await, 2);
+    eventually("all servers have both readers", async || {
+        fixture
+            .servers()
+            .iter()
+            .all(|server| server.get("k").is_some_and(|list| list.lines().count() == 3))
+    })
+    .await;
     for server in fixture.servers() {
         server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     }
@@ -368,12 +379,65 @@ async fn reader_raises_lower_counters_to_its_token() {
 }
 
 #[tokio::test]
-async fn renewal_restores_reader_on_node_that_lost_key() {
+async fn renewal_restores_reader_and_floor_on_node_that_lost_its_data() {
     let fixture = Fixture::with_servers(3);
-    let _guard = reader(&fixture.manager()).auto_renew_every(millis(20)).await.unwrap();
+    let guard = reader(&fixture.manager()).auto_renew_every(millis(20)).await.unwrap();
     fixture.wait_until_set("k").await;
-    fixture.servers()[0].del("k");
+    fixture.servers()[0].command(&["FLUSHALL"]);
     fixture.wait_until_set("k").await;
+    let floor = guard.fencing_token().get() - 1;
+    assert!(fixture.servers()[0].get("k").unwrap().starts_with(&format!("readers \u{1}{floor}\n")));
+}
+
+#[tokio::test]
+async fn rewrites_that_keep_last_end_do_not_move_expiry() {
+    let fixture = Fixture::with_servers(1);
+    let (server, manager) = (&fixture.servers()[0], fixture.manager());
+    if server.skip_if_unsupported("PEXPIRETIME", (7, 0)) {
+        return;
+    }
+    let lines: String = (0..1_000).map(|number| format!("\n{number:032x}\t6000000")).collect();
+    server.command(&["SET", "k", &format!("readers \u{1}0{lines}"), "PX", "6000000"]);
+    let expiry = || server.query::<i64>(&["PEXPIRETIME", "k"]);
+    let before = expiry();
+    for _ in 0..100 {
+        reader(&manager).await.unwrap().release().await.unwrap();
+    }
+    assert_eq!(expiry(), before);
+}
+
+#[tokio::test]
+async fn waiters_are_notified_when_key_expires_earlier_or_writer_leaves() {
+    let fixture = Fixture::with_servers(1);
+    let (server, manager) = (&fixture.servers()[0], fixture.manager());
+    let long = reader(&manager).ttl(2 * LONG_TTL).await.unwrap();
+    let _short = reader(&manager).await.unwrap();
+    reader(&manager).await.unwrap().release().await.unwrap();
+    assert_eq!(server.calls("publish"), 0);
+    long.release().await.unwrap();
+    assert_eq!(server.calls("publish"), 1);
+
+    let writer = tokio::spawn(manager.lock("k").acquire());
+    eventually("the writer has the turn", async || server.get("{k}:{next}:fence").is_some()).await;
+    writer.abort();
+    eventually("the writer has left", async || server.calls("publish") == 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_wake_when_key_expires_earlier_or_writer_leaves_in_memory() {
+    let fixture = Fixture::in_memory(3);
+    let long = reader(&fixture.manager()).await.unwrap();
+    let writer = tokio::spawn(fixture.manager().lock("k").acquire());
+    sleep(millis(200)).await;
+    let short = tokio::spawn(reader(&fixture.manager()).ttl(millis(500)).acquire());
+    sleep(millis(200)).await;
+    writer.abort();
+    tokio::time::timeout(millis(1), short).await.unwrap().unwrap().unwrap().forget();
+
+    let writer = tokio::spawn(fixture.manager().lock("k").acquire());
+    sleep(millis(200)).await;
+    drop(long);
+    assert!(tokio::time::timeout(millis(320), writer).await.unwrap().unwrap().is_ok());
 }
 
 #[tokio::test]

@@ -1,11 +1,13 @@
 //! `LockManager::release`: releasing a lock by its key and owner token alone.
 
-use redlatch::{LockRequest, OwnerToken};
+use redlatch::{LockManager, LockRequest, OwnerToken};
 
-use crate::support::{Fixture, Proxy, eventually, everywhere, on_servers, secs, with_timeout};
+use crate::support::{
+    Fixture, Proxy, Server, eventually, everywhere, millis, on_servers, secs, with_timeout,
+};
 
 everywhere!(
-    release_by_owner_frees_each_kind_of_lock_and_wakes_waiter,
+    release_by_owner_frees_each_kind_of_lock,
     release_by_another_owner_is_not_held,
     release_by_owner_leaves_kept_key,
 );
@@ -19,7 +21,7 @@ fn me() -> OwnerToken {
     OwnerToken::new("me").unwrap()
 }
 
-async fn release_by_owner_frees_each_kind_of_lock_and_wakes_waiter(fixture: Fixture) {
+async fn release_by_owner_frees_each_kind_of_lock(fixture: Fixture) {
     let kinds: [fn(LockRequest) -> LockRequest; 4] =
         [|plain| plain, |request| request.owner(me()), LockRequest::unfenced, LockRequest::shared];
     let manager = fixture.manager();
@@ -56,23 +58,48 @@ async fn release_by_owner_leaves_kept_key(fixture: Fixture) {
 
 async fn release_by_owner_spares_lock_acquired_after_its_read(fixture: Fixture) {
     fixture.preload_scripts().await;
-    let holder = fixture.manager();
-    let first = holder.lock("k").owner(me()).await.unwrap();
-    holder.inspect("k").await.unwrap();
-    let (proxies, builder) = fixture.proxied();
-    let releaser = builder.build().unwrap();
-    releaser.ping().await;
-    let scripts_run = || fixture.servers().iter().map(|server| server.script_calls()).sum::<u64>();
-    let all_have_read = scripts_run() + fixture.servers().len() as u64;
+    // A chosen owner token may look like a generated one.
+    for (owner, is_unfenced) in [(me(), false), (OwnerToken::random(), true)] {
+        let holder = fixture.manager();
+        let request = || holder.lock("k").owner(owner.clone());
+        let first = with_timeout(request().acquire()).await.unwrap();
+        holder.inspect("k").await.unwrap();
+        let (proxies, builder) = fixture.proxied();
+        let releaser = if is_unfenced { builder.unfenced() } else { builder }.build().unwrap();
+        releaser.ping().await;
+        let scripts_run = || fixture.servers().iter().map(Server::script_calls).sum::<u64>();
+        let all_have_read = scripts_run() + fixture.servers().len() as u64;
 
-    proxies.iter().for_each(Proxy::hold_replies);
-    let release = tokio::spawn(async move { releaser.release("k", &me()).await });
-    eventually("the key has been read", async || scripts_run() >= all_have_read).await;
-    first.release().await.unwrap();
-    let second = holder.lock("k").owner(me()).await.unwrap();
-    proxies.iter().for_each(Proxy::resume_replies);
-    assert!(with_timeout(release).await.unwrap().unwrap_err().is_not_held());
-    second.release().await.unwrap();
+        proxies.iter().for_each(Proxy::hold_replies);
+        let token = owner.clone();
+        let release = tokio::spawn(async move { releaser.release("k", &token).await });
+        eventually("the key has been read", async || scripts_run() >= all_have_read).await;
+        first.release().await.unwrap();
+        let second = request().await.unwrap();
+        proxies.iter().for_each(Proxy::resume_replies);
+        assert!(with_timeout(release).await.unwrap().unwrap_err().is_not_held());
+        second.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn unfenced_manager_releases_by_owner_without_access_to_fence() {
+    let server = Server::start();
+    let url = server.create_user("narrow", "secret", &["+@all", "&*", "~k"]);
+    let manager = LockManager::single(url).unfenced().node_timeout(secs(10)).build().unwrap();
+    let ticket = manager.lock("k").ttl(secs(600)).await.unwrap().into_ticket();
+    manager.release("k", ticket.owner_token()).await.unwrap();
+    assert_eq!(server.get("k"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_by_owner_wakes_waiter_at_once_in_memory() {
+    let fixture = Fixture::in_memory(3);
+    let guard = fixture.manager().lock("k").await.unwrap();
+    let waiter = tokio::spawn(fixture.manager().lock("k").acquire());
+    tokio::time::sleep(millis(500)).await;
+    fixture.manager().release("k", guard.owner_token()).await.unwrap();
+    assert!(tokio::time::timeout(millis(1), waiter).await.unwrap().unwrap().is_ok());
 }
 
 async fn release_by_owner_frees_foreign_lock(fixture: Fixture) {

@@ -27,6 +27,14 @@ struct OpenList {
     created_at: Instant,
 }
 
+impl OpenList {
+    fn refuse_if_full(&self, now: Instant) -> Option<Response> {
+        let is_full = self.others.to_value().as_str().len() > MAX_LIST_BYTES;
+        let expires_in = self.created_at + self.others.last_end() - now;
+        is_full.then(|| refusal_without_holder(Conflict::Foreign, "readers", expires_in))
+    }
+}
+
 impl Keyspace {
     /// Takes the lock as a reader, unless an exclusive lock or a waiting writer is in the way.
     pub(super) fn acquire_shared(
@@ -44,7 +52,7 @@ impl Keyspace {
         // An acquire that arrives twice does not extend the lease.
         let ttl = if list.own_end.is_some() { Duration::ZERO } else { ttl };
         if list.own_end.is_none() {
-            if let Some(refusal) = self.refuse_if_full(target, now) {
+            if let Some(refusal) = list.refuse_if_full(now) {
                 return refusal;
             }
             let is_free = !self.locks.contains_key(target.lock_name);
@@ -64,7 +72,7 @@ impl Keyspace {
         mode: TouchMode,
         now: Instant,
     ) -> Response {
-        let Some(list) = self.open_list(target, now) else {
+        let Some(mut list) = self.open_list(target, now) else {
             return self.build_refusal(target, false, now);
         };
         match (list.own_end, mode) {
@@ -72,7 +80,9 @@ impl Keyspace {
                 let token = self.store_reader(target, list, ttl, token, now);
                 Response::AlreadyOwned { token, expires_in: ttl }
             }
-            (None, TouchMode::Heal) => self.refuse_if_full(target, now).unwrap_or_else(|| {
+            (None, TouchMode::Heal) => list.refuse_if_full(now).unwrap_or_else(|| {
+                // A node that has lost its data must not give later readers a token below that of an earlier writer.
+                list.others.floor = list.others.floor.max(token.saturating_sub(1));
                 Response::Granted { token: self.store_reader(target, list, ttl, token, now) }
             }),
             (None, _) => Response::Gone,
@@ -113,12 +123,6 @@ impl Keyspace {
         let own_index = others.readers.iter().position(|reader| reader.owner == *target.owner);
         let own_end = own_index.map(|index| others.readers.remove(index).end);
         Some(OpenList { others, own_end, created_at })
-    }
-
-    fn refuse_if_full(&self, target: LockTarget<'_>, now: Instant) -> Option<Response> {
-        let (value, expiry) = self.locks.get(target.lock_name)?;
-        let is_full = value.as_str().len() > MAX_LIST_BYTES;
-        is_full.then(|| refusal_without_holder(Conflict::Foreign, "readers", *expiry - now))
     }
 
     /// Gives the reader a lease of at least `ttl`, and raises the counter. Returns the token that this node reports.
