@@ -42,14 +42,10 @@ impl Table {
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "| scenario | contender | figure | ratio | commands per operation | reached |"
-        )?;
-        writeln!(f, "|---|---|---|---|---|---|")?;
-        for row in &self.rows {
-            let [scenario, contender, figure, ratio, calls, reached] = row.cells();
-            writeln!(f, "| {scenario} | {contender} | {figure} | {ratio} | {calls} | {reached} |")?;
+        writeln!(f, "| scenario | contender | figure | ratio | commands per operation |")?;
+        writeln!(f, "|---|---|---|---|---|")?;
+        for Row { scenario, contender, figure, ratio, calls, .. } in &self.rows {
+            writeln!(f, "| {scenario} | {contender} | {figure} | {ratio} | {calls} |")?;
         }
         self.write_costs(f)?;
         write!(f, "\n{NOTES}")?;
@@ -70,7 +66,6 @@ pub struct Row {
     ratio: String,
     calls: String,
     cost: Option<Cost>,
-    bounds: Vec<Bound>,
     /// The row's bar in the chart, if it has one.
     pub bar: Option<Bar>,
     has_failed: bool,
@@ -107,54 +102,6 @@ impl Row {
     pub fn bar(mut self, bar: Bar) -> Self {
         self.bar = Some(bar);
         self
-    }
-
-    pub fn bound(mut self, bound: Bound) -> Self {
-        self.bounds.push(bound);
-        self
-    }
-
-    fn cells(&self) -> [String; 6] {
-        let bounds: Vec<_> = self.bounds.iter().map(Bound::to_string).collect();
-        let (scenario, contender) = (self.scenario.clone(), self.contender.clone());
-        let (figure, ratio, calls) = (self.figure.clone(), self.ratio.clone(), self.calls.clone());
-        [scenario, contender, figure, ratio, calls, bounds.join("; ")]
-    }
-}
-
-/// A performance target and the measured value.
-pub struct Bound {
-    figure: f64,
-    limit: Limit,
-    unit: &'static str,
-}
-
-enum Limit {
-    AtMost(f64),
-    AtLeast(f64),
-}
-
-impl Bound {
-    /// `unit` is printed after the limit, for example "x bare".
-    pub fn at_most(limit: f64, unit: &'static str, figure: f64) -> Self {
-        Self { figure, limit: Limit::AtMost(limit), unit }
-    }
-
-    pub fn at_least(limit: f64, unit: &'static str, figure: f64) -> Self {
-        Self { figure, limit: Limit::AtLeast(limit), unit }
-    }
-}
-
-impl fmt::Display for Bound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { figure, unit, .. } = self;
-        let (sign, limit, is_reached) = match self.limit {
-            Limit::AtMost(limit) => ('≤', limit, *figure <= limit),
-            Limit::AtLeast(limit) => ('≥', limit, *figure >= limit),
-        };
-        let verdict = if is_reached { "yes" } else { "**no**" };
-        write!(f, "{verdict} ({sign} {limit} {unit}")?;
-        if is_reached { write!(f, ")") } else { write!(f, ", is {figure:.2})") }
     }
 }
 

@@ -66,7 +66,7 @@ impl Kind {
         }
     }
 
-    /// Whether this is redlatch in its default configuration, to which most targets apply.
+    /// Whether this is redlatch in its default configuration.
     pub fn is_redlatch(self) -> bool {
         self == Self::Redlatch
     }

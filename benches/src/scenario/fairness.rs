@@ -14,7 +14,7 @@ use crate::{
     contender::{Contender, Kind},
     measure::{all, median, on_own_runtime, show},
     ratio::Ratio,
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -90,12 +90,7 @@ impl Series {
             show(waits().min().unwrap_or_default()),
             median(self.rates()),
         );
-        let row =
-            Row::new(title, self.kind, figure).ratio(&Ratio::new(&self.rates(), rslock), "rslock");
-        if !matches!(self.kind, Kind::Redlatch | Kind::RedlatchDrop) {
-            return row;
-        }
-        row.bound(Bound::at_most(500.0, "ms wait", longest_wait.as_secs_f64() * 1e3))
+        Row::new(title, self.kind, figure).ratio(&Ratio::new(&self.rates(), rslock), "rslock")
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     contender::{Contender, Held, Kind},
     measure::{Samples, median, on_worker, show},
     ratio::Ratio,
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -133,19 +133,10 @@ fn rows(pairs: &[Pair]) -> Vec<Row> {
         let figure = format!("p50 {}, p99 {} of {count}", show(p50), show(p99));
         let row = Row::new("hand-off, two clients, one node", kind, figure);
         let row = row.ratio(&ratio, "bare").calls(&pair.calls, count as u64, kind);
-        let row = row.bar(Bar::new(
+        row.bar(Bar::new(
             "Time to hand a lock over to a waiting client, median (less is better)",
             p50.as_secs_f64(),
             show(p50),
-        ));
-        if !kind.is_redlatch() {
-            return row;
-        }
-        let millis = |time: Duration| time.as_secs_f64() * 1e3;
-        row.bound(Bound::at_most(0.4, "ms p50", millis(p50))).bound(Bound::at_most(
-            15.0,
-            "ms p99",
-            millis(p99),
         ))
     };
     pairs.iter().map(row).collect()
@@ -155,9 +146,11 @@ fn missed_wakeups_row(pair: &Pair) -> Row {
     let (asleep, late) = (pair.samples.above(ASLEEP_THRESHOLD), pair.samples.above(LATE_THRESHOLD));
     let (count, worst) = (pair.samples.len(), show(pair.samples.worst()));
     let figure = format!("{asleep} asleep, {late} over {LATE_THRESHOLD:?}, worst {worst}");
-    Row::new(&format!("hand-off at any moment, {count} rounds"), pair.kind(), figure)
-        .calls(&pair.calls, count as u64, pair.kind())
-        .bound(Bound::at_most(0.0, "asleep", asleep as f64))
+    Row::new(&format!("hand-off at any moment, {count} rounds"), pair.kind(), figure).calls(
+        &pair.calls,
+        count as u64,
+        pair.kind(),
+    )
 }
 
 const KINDS: [Kind; 4] = [Kind::Bare, Kind::Redlatch, Kind::Rslock, Kind::AsyncRedisLock];

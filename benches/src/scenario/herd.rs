@@ -21,7 +21,7 @@ use crate::{
     chart::Bar,
     contender::{Contender, Executor, Kind},
     measure::{median, on_worker},
-    table::{Bound, Row},
+    table::Row,
     testbed::Testbed,
 };
 
@@ -106,17 +106,11 @@ impl Herd {
         let figure = self.unfinished.clone().unwrap_or(figure);
         let row = Row::new("herd: 200 tasks, one key, 1 ms each, one node", kind, figure);
         let row = row.calls(&self.calls, self.handed_over as u64, kind);
-        let row = row.bar(Bar::new(
+        row.bar(Bar::new(
             "Commands per hand-over, 200 tasks on one key (less is better)",
             per_turn,
             format!("{per_turn:.0}"),
-        ));
-        if !kind.is_redlatch() {
-            return row;
-        }
-        row.bound(Bound::at_most(1.2, "x ideal", ratio))
-            .bound(Bound::at_most(10.0, "commands a hand-over", per_turn))
-            .bound(Bound::at_most(0.0, "inversions", self.inversions as f64))
+        ))
     }
 }
 

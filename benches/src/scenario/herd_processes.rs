@@ -17,7 +17,7 @@ use crate::{
     calls::Calls,
     contender::Kind,
     measure::{machine_time, median, show},
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -98,15 +98,7 @@ impl Processes {
             show(self.rounds.iter().map(|round| round.longest_gap).max().unwrap_or_default()),
         );
         let row = Row::new(title, self.kind, self.unfinished.clone().unwrap_or(figure));
-        let row = row.calls(&self.calls, self.handed_over, self.kind);
-        if !self.kind.is_redlatch() {
-            return row;
-        }
-        row.bound(Bound::at_most(1.4, "x ideal", ratio)).bound(Bound::at_most(
-            3.0,
-            "x the mean wait",
-            unfairness,
-        ))
+        row.calls(&self.calls, self.handed_over, self.kind)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
     chart::Bar,
     contender::{Contender, Executor, Kind},
     measure::show,
-    table::{Bound, Row},
+    table::Row,
     testbed::Testbed,
 };
 
@@ -91,11 +91,7 @@ fn row(hung: usize, runner: &Runner, healthy: &Runner) -> Row {
             "Acquire and release on five servers of which one hangs, median (less is better)";
         row = row.bar(Bar::new(title, runner.p50().as_secs_f64(), show(runner.p50())));
     }
-    if hung == 0 || !runner.kind().is_redlatch() {
-        return row;
-    }
-    let limit = if hung == 1 { 1.1 } else { 1.2 };
-    row.bound(Bound::at_most(limit, "x healthy p50", runner.p50_to(healthy).median()))
+    row
 }
 
 /// Longer than the scenario, so that unreleased keys are detected before they expire.

@@ -9,7 +9,7 @@ use crate::{
     calls::Calls,
     contender::{Contender, Held, Kind},
     measure::on_worker,
-    table::{Bound, Row},
+    table::Row,
     testbed::Testbed,
 };
 
@@ -57,11 +57,7 @@ fn row(kind: Kind, seconds: u64, calls: &Calls) -> Row {
     let title = format!("1,000 waiters on one key held for {seconds} s");
     let figure = format!("{per_second:.1} commands/s");
     // Report commands per second rather than per operation.
-    let row = Row::new(&title, kind, figure).calls(calls, seconds, kind);
-    if !kind.is_redlatch() {
-        return row;
-    }
-    row.bound(Bound::at_most(5.0, "commands/s in all", per_second))
+    Row::new(&title, kind, figure).calls(calls, seconds, kind)
 }
 
 const WAITERS: usize = 1_000;

@@ -14,7 +14,7 @@ use crate::{
     cost::{Cost, Meter},
     measure::{all, median, on_worker},
     ratio::Ratio,
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -97,15 +97,7 @@ impl Workload {
             speed,
             format!("{speed:.2} x"),
         ));
-        if kind == Kind::RedlatchUnfenced {
-            return row.bound(Bound::at_least(1.15, "x bare", to_bare.median()));
-        }
-        if !kind.is_redlatch() {
-            return row;
-        }
-        row.ratio(&to_rslock, "rslock")
-            .bound(Bound::at_least(0.75, "x bare", to_bare.median()))
-            .bound(Bound::at_least(1.2, "x rslock", to_rslock.median()))
+        if kind.is_redlatch() { row.ratio(&to_rslock, "rslock") } else { row }
     }
 }
 

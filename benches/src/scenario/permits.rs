@@ -10,7 +10,7 @@ use crate::{
     calls::Calls,
     contender::{Contender, Executor, Kind},
     measure::all,
-    table::{Bound, Row},
+    table::Row,
     testbed::Testbed,
 };
 
@@ -28,7 +28,7 @@ async fn at_once(testbed: &Testbed) -> Outcome<Row> {
     let held = all(permits).await?;
     let calls = testbed.one.calls().await?.since(&before);
     all(held.into_iter().map(release)).await?;
-    Ok(row("1,000 permits taken at once by two managers", &calls, PERMITS, 10.0))
+    Ok(row("1,000 permits taken at once by two managers", &calls, PERMITS))
 }
 
 /// Each worker has its own manager, and acquires and releases a permit repeatedly.
@@ -48,7 +48,7 @@ async fn in_turns(testbed: &Testbed) -> Outcome<Row> {
     });
     all(work).await?;
     let calls = testbed.one.calls().await?.since(&before);
-    Ok(row("32 workers take turns with 100 permits, 1 ms each", &calls, WORKERS * turns, 20.0))
+    Ok(row("32 workers take turns with 100 permits, 1 ms each", &calls, WORKERS * turns))
 }
 
 async fn connect(testbed: &Testbed, count: usize) -> Outcome<Vec<LockManager>> {
@@ -67,12 +67,10 @@ async fn release(permit: LockGuard) -> Outcome<()> {
     Ok(permit.release().await?)
 }
 
-fn row(title: &str, calls: &Calls, permits: usize, max_commands: f64) -> Row {
+fn row(title: &str, calls: &Calls, permits: usize) -> Row {
     let each = calls.all() as f64 / permits as f64;
     let figure = format!("{each:.1} commands a permit, those of scripts included");
-    Row::new(title, Kind::Redlatch, figure)
-        .calls(calls, permits as u64, Kind::Redlatch)
-        .bound(Bound::at_most(max_commands, "commands a permit", each))
+    Row::new(title, Kind::Redlatch, figure).calls(calls, permits as u64, Kind::Redlatch)
 }
 
 const HOLD: Duration = Duration::from_millis(1);

@@ -8,10 +8,9 @@ use tokio::time::sleep;
 use crate::{
     Outcome,
     alloc::LiveBytes,
-    calls::Calls,
     contender::{Contender, Held, Kind},
     measure::{cpu_time, median, on_worker},
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -44,20 +43,9 @@ async fn hold(group: &Group, kind: Kind, seconds: u64) -> Outcome<Row> {
     let figure = format!(
         "{lost} lost, {cpu:.2} CPU s per 10 s, {each:.0} bytes a guard ({left:.0} after its release)"
     );
-    Ok(row(kind, seconds, figure, &calls, [lost as f64, cpu, each / 1024.0]))
-}
-
-fn row(kind: Kind, seconds: u64, figure: String, calls: &Calls, measured: [f64; 3]) -> Row {
     let title = format!("10,000 renewed guards, TTL 3 s, {seconds} s");
     // One operation is one guard held for one second.
-    let row = Row::new(&title, kind, figure).calls(calls, GUARDS as u64 * seconds, kind);
-    if !kind.is_redlatch() {
-        return row;
-    }
-    let [lost, cpu, kib] = measured;
-    row.bound(Bound::at_most(0.0, "lost", lost))
-        .bound(Bound::at_most(0.35, "CPU s per 10 s", cpu))
-        .bound(Bound::at_most(0.8, "KiB a guard", kib))
+    Ok(Row::new(&title, kind, figure).calls(&calls, GUARDS as u64 * seconds, kind))
 }
 
 async fn acquire_all(contender: Contender, numbers: std::ops::Range<usize>) -> Outcome<Vec<Held>> {

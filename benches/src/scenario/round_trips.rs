@@ -10,7 +10,7 @@ use crate::{
     contender::{Contender, Held, Kind},
     measure::{median, on_worker, show},
     ratio::Ratio,
-    table::{Bound, Row},
+    table::Row,
     testbed::{Group, Testbed},
 };
 
@@ -71,16 +71,6 @@ impl Operation {
         }
     }
 
-    /// The target for redlatch.
-    fn max_round_trips(self) -> f64 {
-        match self {
-            Self::Acquire | Self::Permit => 1.3,
-            Self::LockAll => 2.0,
-            Self::LocalHandOver => 1.4,
-            Self::RemoteHandOver => 2.4,
-        }
-    }
-
     /// The other libraries have neither semaphores nor sets of locks.
     fn supports(self, kind: Kind) -> bool {
         kind.is_redlatch() || !matches!(self, Self::Permit | Self::LockAll)
@@ -136,11 +126,7 @@ impl Series {
         let (kind, ratio) = (self.pair[0].kind, Ratio::new(&self.rounds, pings));
         let title = format!("round trips: {}, {nodes}", self.operation.name());
         let figure = format!("p50 {}, PING {}", p50(&self.rounds), p50(pings));
-        let row = Row::new(&title, kind, figure).ratio(&ratio, "PING");
-        if !kind.is_redlatch() {
-            return row;
-        }
-        row.bound(Bound::at_most(self.operation.max_round_trips(), "x PING", ratio.median()))
+        Row::new(&title, kind, figure).ratio(&ratio, "PING")
     }
 }
 

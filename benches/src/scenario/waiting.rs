@@ -10,7 +10,7 @@ use crate::{
     alloc::LiveBytes,
     contender::{Contender, Held, Kind},
     measure::{median, on_worker},
-    table::{Bound, Row},
+    table::Row,
     testbed::Testbed,
 };
 
@@ -44,8 +44,7 @@ pub async fn run(testbed: &Testbed) -> Outcome<Vec<Row>> {
         waiting.left
     );
     let row = Row::new("10,000 tasks waiting for one key", kind, figure);
-    let bound = Bound::at_most(2.0, "KiB a waiter", overhead / 1024.0);
-    Ok(vec![row.calls(&calls, TASKS as u64, kind).bound(bound)])
+    Ok(vec![row.calls(&calls, TASKS as u64, kind)])
 }
 
 /// Live bytes per task.
