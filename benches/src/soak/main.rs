@@ -1,8 +1,8 @@
 //! The soak test. Managers lock a few dozen keys on a quorum of five servers while those servers are suspended, killed
 //! and disconnected, have their scripts flushed, and are made slow, throttled or erroring by a proxy. It prints one
-//! table, and fails if two guards of one key were valid at once, a fencing token did not increase, an auto-renewed lock
-//! was lost while such a degraded minority was the only fault, or a lock key remains at the end. `scripts/soak` builds
-//! and runs it.
+//! table, and fails if a writer overlapped another holder of its key, no two readers ever overlapped, fencing tokens
+//! were out of order, an auto-renewed lock was lost while such a degraded minority was the only fault, or a lock key
+//! remains at the end. `scripts/soak` builds and runs it.
 
 mod chaos;
 mod checker;
@@ -82,10 +82,15 @@ async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
     let unreleased = close(&managers).await;
     sleep(worker::MAX_FORGOTTEN_TTL * 2).await;
     let left = leftovers::count(&urls)?;
+    if checker.reader_overlaps() == 0 {
+        checker.report_violation("no two readers ever held a key together");
+    }
     let violations = checker.violations();
     let rows = [
         ("seconds", length.as_secs().to_string()),
         ("acquisitions", tally.acquisitions.to_string()),
+        ("acquisitions by readers", tally.readers.to_string()),
+        ("readers that overlapped another", checker.reader_overlaps().to_string()),
         ("contended", tally.contended.to_string()),
         ("unavailable", tally.unavailable.to_string()),
         ("too late to be valid", tally.expired.to_string()),

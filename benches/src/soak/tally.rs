@@ -5,11 +5,13 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use redlatch::Error;
+use redlatch::{Error, LockGuard};
 
 #[derive(Default)]
 pub struct Tally {
     pub acquisitions: Count,
+    /// The acquisitions that were shared.
+    pub readers: Count,
     pub contended: Count,
     pub unavailable: Count,
     /// A majority granted the lock, but its validity had already run out.
@@ -19,6 +21,13 @@ pub struct Tally {
 }
 
 impl Tally {
+    pub fn count_acquisition(&self, guard: &LockGuard) {
+        self.acquisitions.add();
+        if guard.is_shared() {
+            self.readers.add();
+        }
+    }
+
     /// Counts an error by its root cause. Returns false if the injected faults cannot explain the error.
     pub fn count(&self, error: &Error) -> bool {
         match error {

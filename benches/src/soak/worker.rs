@@ -1,4 +1,4 @@
-//! A task that repeatedly locks a random key, each time through a randomly chosen API.
+//! A task that repeatedly locks a random key, each time through a randomly chosen API, as a reader or a writer.
 
 use std::{
     sync::Arc,
@@ -104,7 +104,7 @@ impl Worker {
         let length = self.random.millis(0, 400);
         let (checker, tally) = (&self.checker, &self.tally);
         let work = async |guard: &LockGuard| {
-            tally.acquisitions.add();
+            tally.count_acquisition(guard);
             let (started, hold_id) = (Instant::now(), checker.on_acquire_borrowed(guard));
             while started.elapsed() < length {
                 sleep(TICK).await;
@@ -116,7 +116,8 @@ impl Worker {
     }
 
     async fn forget(&mut self) -> Result<()> {
-        let guard = self.short_ttl_request().acquire().await?;
+        let ttl = self.forgotten_ttl();
+        let guard = self.request(ttl).acquire().await?;
         let (guard, hold_id) = self.record_acquire(guard);
         self.checker.on_forget(guard, hold_id).forget();
         Ok(())
@@ -124,7 +125,8 @@ impl Worker {
 
     /// Passes the lock by ticket to a random manager. The lock may expire before it is adopted.
     async fn hand_over(&mut self) -> Result<()> {
-        let request = self.short_ttl_request();
+        let ttl = self.forgotten_ttl();
+        let request = self.writer_request(ttl);
         let (guard, hold_id) = self.record_acquire(request.acquire().await?);
         let ticket = self.checker.on_forget(guard, hold_id).into_ticket();
         sleep(self.random.millis(0, 30)).await;
@@ -137,7 +139,8 @@ impl Worker {
 
     /// Acquires with the worker's owner token, then acquires again while the first guard may still be valid.
     async fn acquire_twice(&mut self) -> Result<()> {
-        let request = self.short_ttl_request().owner(self.owner.clone());
+        let ttl = self.forgotten_ttl();
+        let request = self.writer_request(ttl).owner(self.owner.clone());
         let (first, mut hold_id) = self.record_acquire(request.acquire_or_extend().await?);
         self.hold(&first, hold_id, 200).await;
         let again = self.manager.lock(first.key()).ttl(MAX_FORGOTTEN_TTL).owner(self.owner.clone());
@@ -155,7 +158,7 @@ impl Worker {
             Some(first)
         } else {
             drop(self.checker.on_release(first, hold_id));
-            self.tally.acquisitions.add();
+            self.tally.count_acquisition(&second);
             hold_id = self.checker.on_acquire(&second);
             None
         };
@@ -181,20 +184,25 @@ impl Worker {
         }
     }
 
+    /// A request of a reader or a writer, chosen at random.
     fn request(&mut self, ttl: Duration) -> LockRequest {
+        let request = self.writer_request(ttl);
+        if self.random.below(100) < READER_PERCENT { request.shared() } else { request }
+    }
+
+    fn writer_request(&mut self, ttl: Duration) -> LockRequest {
         let key = format!("key-{}", self.random.below(KEYS));
         let wait = self.random.millis(0, 3_000);
         self.manager.lock(key).ttl(ttl).wait_timeout(wait)
     }
 
-    /// A request with a short TTL, for a lock that may be left to expire.
-    fn short_ttl_request(&mut self) -> LockRequest {
-        let ttl = self.random.millis(100, 400).min(MAX_FORGOTTEN_TTL);
-        self.request(ttl)
+    /// A short TTL, for a lock that may be left to expire.
+    fn forgotten_ttl(&mut self) -> Duration {
+        self.random.millis(100, 400).min(MAX_FORGOTTEN_TTL)
     }
 
     fn record_acquire(&self, guard: LockGuard) -> (Arc<LockGuard>, HoldId) {
-        self.tally.acquisitions.add();
+        self.tally.count_acquisition(&guard);
         let guard = Arc::new(guard);
         let hold_id = self.checker.on_acquire(&guard);
         (guard, hold_id)
@@ -227,6 +235,8 @@ impl Worker {
 }
 
 const KEYS: usize = 32;
+/// The share of readers, among the requests that need neither a ticket nor an owner token.
+const READER_PERCENT: usize = 40;
 const TICK: Duration = Duration::from_millis(5);
 /// Long enough that a leaked key still exists at the final check.
 const LONG_TTL: Duration = MAX_TTL;
