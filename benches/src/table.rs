@@ -130,4 +130,6 @@ const NOTES: &str = "\
 - Commands are the counts of `INFO commandstats`, summed over all nodes that are not hung and divided by the operations:
   first those sent by clients, then in brackets those called by scripts. Counts per hand-over, per guard or in all
   include only commands sent by clients.
+- Readers: the count includes the measured reader, and the others hold the key throughout. The looping readers each have
+  their own manager and hold time, so that their holds keep overlapping.
 - A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

@@ -11,6 +11,7 @@ mod laps;
 mod many_tasks;
 mod one_task;
 mod permits;
+mod readers;
 mod renewed;
 mod rotation;
 mod round_trips;
@@ -32,7 +33,7 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 15] = [
+pub const SCENARIOS: [Scenario; 16] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
@@ -48,6 +49,7 @@ pub const SCENARIOS: [Scenario; 15] = [
     scenario("renewed", 100, |testbed| Box::pin(renewed::run(testbed))),
     scenario("waiting", 60, |testbed| Box::pin(waiting::run(testbed))),
     scenario("permits", 60, |testbed| Box::pin(permits::run(testbed))),
+    scenario("readers", 60, |testbed| Box::pin(readers::run(testbed))),
 ];
 
 const fn scenario(name: &'static str, seconds: u64, run: Run) -> Scenario {
