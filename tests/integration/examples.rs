@@ -40,6 +40,7 @@ examples! {
     cancellation: &["is cancelled: it expired before it was extended", "3 of 3 workers have stopped"];
     leader: &["leads in term", "has a late write of term", ": 0 rows", "by replica 2"];
     pool: &["under reports#", "8 reports are done"];
+    shared_lock: &["3 jobs hold the lock together", "migrates to schema 2", "job 4      works with schema 2"];
     blocking: &["step 3 is done, the lock is valid", "locks left unreleased: 0"];
     blocking_sql: &["has archived Some(2) rows", "has archived None"];
     fencing: &["refuses holder 1", "is stale", "report by holder 2"];
