@@ -156,7 +156,7 @@ impl Acquire {
                     // Only a grant of a request for the turn deletes that turn.
                     match (turn_guard, plan.precedence) {
                         (Some(turn_guard), Precedence::Request { .. }) => {
-                            turn_guard.finish(claim_guard.claim())
+                            turn_guard.finish(claim_guard.claim());
                         }
                         (turn_guard, _) => drop(turn_guard),
                     }
