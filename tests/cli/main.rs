@@ -38,6 +38,7 @@ mod process;
 mod progress;
 mod quarantine;
 mod settings;
+mod shared;
 mod signals;
 #[cfg(target_os = "linux")]
 mod terminal;

@@ -11,7 +11,7 @@ use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 /// A shell on its own pseudo-terminal.
-struct Session {
+pub(crate) struct Session {
     child: Child,
     keyboard: ChildStdin,
     screen: ChildStdout,
@@ -19,7 +19,7 @@ struct Session {
 }
 
 impl Session {
-    fn start(server: &Server, line: &str) -> Self {
+    pub(crate) fn start(server: &Server, line: &str) -> Self {
         let line = line.replace("redlatch ", concat!(env!("CARGO_BIN_EXE_redlatch"), " "));
         let mut command = Command::new("script");
         command.args(["-qec", &line, "/dev/null"]).env("REDLATCH_NODES", server.url());
@@ -34,7 +34,7 @@ impl Session {
         Self { child, keyboard, screen, seen: String::new() }
     }
 
-    async fn wait_for_output(&mut self, text: &str) {
+    pub(crate) async fn wait_for_output(&mut self, text: &str) {
         let read_until_found = async {
             while !self.seen.contains(text) {
                 self.read_more().await;
@@ -50,7 +50,7 @@ impl Session {
         self.seen.push_str(&String::from_utf8_lossy(&buffer[..length]));
     }
 
-    async fn type_keys(&mut self, keys: &str) {
+    pub(crate) async fn type_keys(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).await.unwrap();
         self.keyboard.flush().await.unwrap();
     }
@@ -64,7 +64,7 @@ impl Session {
     }
 
     /// Waits for the shell to exit, and returns its exit code.
-    async fn end(mut self) -> Option<i32> {
+    pub(crate) async fn end(mut self) -> Option<i32> {
         with_timeout(self.child.wait()).await.unwrap().code()
     }
 }

@@ -24,7 +24,8 @@ Examples:
   redlatch run --wait 5m nightly ./report.sh             wait at most 5 minutes
   redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
   redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; another host retries on failure
-  redlatch run --permits 3 api ./import.sh               up to 3 at a time";
+  redlatch run --permits 3 api ./import.sh               up to 3 at a time
+  redlatch run -s schema ./report.sh                     with other readers, but never with a writer";
 
 /// Maximum number of semaphore permits that are inspected to report a holder while waiting.
 const MAX_INSPECTED_SLOTS: usize = 8;
@@ -179,7 +180,7 @@ pub(crate) enum Task {
     ///
     /// The exit code is 0 if the lock is held, and 1 if it is free. A holder is shown by its name: hostname and process
     /// ID if `redlatch` holds the lock. If it has no name, the start of its owner token is shown. The fencing token is
-    /// a plain number without a unit; a later holder has a higher one.
+    /// a plain number without a unit; a later holder has a higher one. A shared lock is shown with its readers.
     Inspect {
         /// Name of the lock
         key: String,
@@ -206,7 +207,8 @@ pub(crate) enum Task {
     /// Print a line whenever a lock is taken, renewed, released or lost
     ///
     /// Prints the current state of each lock, then runs until interrupted. Releases are reported immediately, other
-    /// changes within a second. A lock that is held for only a few milliseconds may be missed.
+    /// changes within a second. A lock that is held for only a few milliseconds may be missed. For a shared lock, a line
+    /// says which readers have joined, left or expired, within a second.
     Watch {
         /// Names of the locks
         #[arg(required = true, value_name = "KEY")]
@@ -218,6 +220,8 @@ pub(crate) enum Task {
     /// `redlatch run` detects the loss at its next renewal and terminates its command; other holders may not notice.
     /// The exit code is 1 if the lock is free, 75 if it cannot be broken or you decline, and 64 if there is no terminal
     /// for the prompt.
+    ///
+    /// For a shared lock, it releases the readers that it found. Readers that join later keep the lock.
     Break {
         /// Name of the lock
         key: String,
@@ -248,6 +252,14 @@ pub(crate) enum Task {
 pub(crate) struct Run {
     /// Name of the lock
     pub(crate) key: String,
+
+    /// Share the lock with other readers; a run without this option is a writer, and holds the lock alone
+    ///
+    /// Each reader has its own TTL. A waiting writer keeps new readers out, also with --no-wait. So a command that
+    /// takes the same shared lock again can deadlock. A reader's fencing token is above those of earlier writers and
+    /// below those of later ones, but is neither unique nor ordered among readers.
+    #[arg(long, short, conflicts_with_all = ["permits", "once", "min_hold"])]
+    pub(crate) shared: bool,
 
     /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number
     ///

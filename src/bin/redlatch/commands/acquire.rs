@@ -26,7 +26,7 @@ pub(super) async fn acquire(
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> Result<LockGuard, NotAcquired> {
-    let progress = Progress::new(manager, run.keys_to_inspect(), reporter);
+    let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
     let guard = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
@@ -104,6 +104,7 @@ fn build_request(
         }};
     }
     Ok(match run.permits {
+        None if run.shared => AcquireRequest::Lock(configured!(manager.lock(&run.key).shared())),
         None => AcquireRequest::Lock(configured!(manager.lock(&run.key))),
         Some(permits) => AcquireRequest::Permit(configured!(manager.semaphore(&run.key, permits))),
     })

@@ -1,7 +1,7 @@
 //! `redlatch break`: takes a lock away from its holder, after confirmation.
 //!
 //! It builds a ticket from the lock's stored owner token, *adopts* the lock with it (obtains a guard for the existing
-//! lock), and releases that guard.
+//! lock), and releases that guard. The readers of a shared lock cannot be adopted, and are released directly.
 
 use std::{
     fmt::{self, Display},
@@ -20,6 +20,7 @@ use crate::{
         self,
         format::printable,
         holder::{self, HoldState},
+        readers::{self, ReaderInfo},
     },
 };
 
@@ -45,12 +46,19 @@ pub(super) async fn break_lock(
         None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
         None => Outcome::NotHeld,
         Some(_) if !is_confirmed && !confirm_break(key, &status)? => Outcome::Declined,
+        Some(_) if !status.readers().is_empty() => {
+            match manager.release_readers(key, &status).await? {
+                0 => Outcome::Gone,
+                _ => Outcome::Broken,
+            }
+        }
         Some(ticket) => adopt_and_release(ticket, manager).await?,
     };
     let label =
         |token| holder::format_label(status.holder(), token, HoldState::from_status(&status));
     let held_by = status.owner_token().map(label);
-    output::print_report(&Report { key: key.to_owned(), outcome, held_by }, options);
+    let readers = readers::from_status(&status);
+    output::print_report(&Report { key: key.to_owned(), outcome, held_by, readers }, options);
     Ok(outcome.code())
 }
 
@@ -82,6 +90,8 @@ struct Report {
     key: String,
     outcome: Outcome,
     held_by: Option<String>,
+    /// The readers that were found, if the lock is shared.
+    readers: Vec<ReaderInfo>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -113,7 +123,18 @@ impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = printable(&self.key);
         let holder = self.held_by.as_deref().unwrap_or("nobody");
+        let names = readers::format_reader_names(&self.readers);
         match self.outcome {
+            Outcome::Broken if !self.readers.is_empty() => {
+                write!(
+                    f,
+                    "broke {key}, shared by {}: {names}",
+                    readers::format_count(self.readers.len())
+                )
+            }
+            Outcome::Gone if !self.readers.is_empty() => {
+                write!(f, "{key} is no longer held by {names}; nothing was broken")
+            }
             Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
             Outcome::Declined => write!(f, "left {key} as it was"),
             Outcome::NotHeld => write!(f, "{key} is free: there is nothing to break"),

@@ -15,11 +15,15 @@ use crate::{
         self,
         format::{error_chain, millis, printable, short_duration},
         holder::{self, HoldState, HolderInfo},
+        readers::{self, ReaderInfo},
     },
 };
 
 /// The largest number of permits that a semaphore can have.
 const MAX_PERMITS: usize = 1_024;
+
+/// How many readers the text output lists. JSON has all of them.
+const MAX_LISTED_READERS: usize = 20;
 
 /// Prints the status of the lock, and returns the exit code.
 pub(super) async fn inspect(
@@ -68,6 +72,9 @@ struct VoteReport {
     expires_in_ms: Option<u64>,
     fencing_token: Option<u64>,
     error: Option<String>,
+    /// `2 of 3 readers`, if the node has any of the lock's readers. The text shows it in place of `held_by`.
+    #[serde(skip)]
+    reader_count: Option<String>,
 }
 
 impl LockReport {
@@ -77,7 +84,12 @@ impl LockReport {
             held: status.is_held(),
             holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: status.fencing_token().filter(|_| status.is_held()).map(u64::from),
-            votes: status.votes().iter().map(VoteReport::new).collect(),
+            votes: status
+                .votes()
+                .iter()
+                .enumerate()
+                .map(|(node, vote)| VoteReport::new(vote, readers_on_node(status, node)))
+                .collect(),
             permits: Vec::new(),
         }
     }
@@ -94,7 +106,7 @@ impl PermitReport {
 }
 
 impl VoteReport {
-    fn new(vote: &NodeVote) -> Self {
+    fn new(vote: &NodeVote, reader_count: Option<String>) -> Self {
         let label = |token| holder::format_label(vote.holder(), token, HoldState::from_vote(vote));
         Self {
             node: vote.node().to_owned(),
@@ -102,7 +114,27 @@ impl VoteReport {
             expires_in_ms: vote.expires_in().map(millis),
             fencing_token: vote.fencing_token().map(u64::from),
             error: vote.error().map(|error| error_chain(error)),
+            reader_count,
         }
+    }
+}
+
+/// Formats how many of the lock's readers the node with index `node` has. Returns `None` if it has none of them.
+fn readers_on_node(status: &LockStatus, node: usize) -> Option<String> {
+    let votes = status.readers().iter().filter_map(|reader| reader.votes().get(node));
+    let count = votes.filter(|vote| vote.owner_token().is_some()).count();
+    (count > 0).then(|| format!("{count} of {}", readers::format_count(status.readers().len())))
+}
+
+/// Writes a line for each of the first `MAX_LISTED_READERS` readers, and the number of the others.
+fn write_readers(f: &mut fmt::Formatter<'_>, readers: &[ReaderInfo]) -> fmt::Result {
+    for reader in readers.iter().take(MAX_LISTED_READERS) {
+        let remaining = short_duration(Duration::from_millis(reader.expires_in_ms));
+        write!(f, "\n  reader {}, expires in {remaining}", reader.held_by)?;
+    }
+    match readers.len().saturating_sub(MAX_LISTED_READERS) {
+        0 => Ok(()),
+        omitted => write!(f, "\n  and {omitted} more (`redlatch inspect --json` lists all)"),
     }
 }
 
@@ -124,6 +156,7 @@ impl Display for LockReport {
         if !self.permits.is_empty() {
             return self.permits.iter().try_for_each(|permit| write!(f, "\n  {permit}"));
         }
+        write_readers(f, &self.holding.readers)?;
         let width = self.votes.iter().map(|vote| vote.node.len()).max().unwrap_or_default();
         self.votes.iter().try_for_each(|vote| write!(f, "\n  {:width$}  {vote}", vote.node))
     }
@@ -138,7 +171,11 @@ impl Display for PermitReport {
 
 impl Display for VoteReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.error, &self.held_by, self.expires_in_ms) {
+        match (
+            &self.error,
+            self.reader_count.as_ref().or(self.held_by.as_ref()),
+            self.expires_in_ms,
+        ) {
             (Some(error), ..) => f.write_str(error)?,
             (None, Some(holder), Some(remaining)) => {
                 write!(

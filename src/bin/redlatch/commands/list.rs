@@ -199,7 +199,8 @@ impl<'a> Table<'a> {
         let mut remaining_ms_at_renewal = HashMap::new();
         for lock in &locks {
             let previous = self.locks.iter().find(|previous| {
-                previous.key == lock.key && previous.holding.held_by == lock.holding.held_by
+                previous.key == lock.key
+                    && previous.holding.includes(lock.holding.held_by.as_deref())
             });
             let Some((previous, remaining)) = previous.zip(lock.holding.expires_in_ms) else {
                 continue;
@@ -254,7 +255,7 @@ impl<'a> Table<'a> {
         let waiting = waiting.map(|waiting| waiting.to_string());
         [
             printable(key),
-            holding.held_by.clone().unwrap_or_default(),
+            holding.summary(),
             since.unwrap_or_else(|| "-".to_owned()),
             self.format_state(lock),
             waiting.unwrap_or_else(|| "-".to_owned()),

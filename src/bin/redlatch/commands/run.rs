@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlatch::{LockGuard, LockManager};
+use redlatch::{LockGuard, LockManager, LockStatus};
 use tokio::{
     select,
     time::{Instant, sleep},
@@ -14,7 +14,12 @@ use super::acquire::{self, NotAcquired};
 use crate::{
     args::{Options, Run},
     exit,
-    output::{event::Event, format, holder::HolderInfo, reporter::Reporter},
+    output::{
+        event::{Event, READER_REFUSAL},
+        format,
+        holder::HolderInfo,
+        reporter::Reporter,
+    },
     process::{
         Job, Outcome, program,
         signals::{FORWARDED, Signals},
@@ -219,9 +224,35 @@ async fn report_not_acquired(
     }
     let status = manager.inspect(key).await.ok();
     let holder = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
-    let message = if holder.done { already_done_message(key, &holder) } else { message };
+    let message =
+        status.and_then(|status| refusal_message(run, key, &status, &holder)).unwrap_or(message);
     reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding: holder, message });
     run.conflict_exit_code
+}
+
+/// Explains a refusal if the library's message, that another owner holds the lock, is incomplete or may be false.
+fn refusal_message(
+    run: &Run,
+    key: &str,
+    status: &LockStatus,
+    holder: &HolderInfo,
+) -> Option<String> {
+    let name = format::printable(key);
+    // A writer that does not wait, and a request for a permit, take a free lock even if others are waiting for it.
+    let yields_to_waiters = run.shared || run.wait.is_some() && run.permits.is_none();
+    if holder.done {
+        Some(already_done_message(key, holder))
+    } else if holder.is_shared() && run.shared {
+        Some(format!("did not acquire {name}, {}: {READER_REFUSAL}", holder.summary()))
+    } else if holder.is_shared() {
+        Some(format!("did not acquire {name}, {holder}"))
+    } else if yields_to_waiters && status.votes().iter().all(|vote| vote.owner_token().is_none()) {
+        Some(format!(
+            "did not acquire {name}: it is free now, but another process held it or had waited longer"
+        ))
+    } else {
+        None
+    }
 }
 
 /// Explains that the key holds a done mark, and how to run the command again.

@@ -16,15 +16,20 @@ use super::{
 };
 use crate::commands::doctor::SharedSettings;
 
+/// Why a reader does not get a lock that only readers hold. The library's error does not distinguish the two causes.
+pub(crate) const READER_REFUSAL: &str = "a writer came first, or there are too many readers";
+
 /// An event. In JSON, the `event` field holds the name of the variant.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(crate) enum Event {
-    /// Another owner holds the lock.
+    /// Another owner holds the lock. `is_reader` is `true` if this process waits for a shared lock.
     Waiting {
         key: String,
         #[serde(flatten)]
         holding: HolderInfo,
+        #[serde(skip)]
+        is_reader: bool,
     },
     /// Too few servers are reachable. The wait continues.
     Unreachable { key: String, message: String },
@@ -42,7 +47,7 @@ pub(crate) enum Event {
     Elected { key: String, leader: String, term: u64 },
     /// An attempt to become the leader failed because of an outage, and will be retried.
     NotElected { key: String, message: String },
-    /// The lock is held or marked as done, and `redlatch run` exits without running the command.
+    /// The lock is held, marked as done or left to an earlier waiter, so `redlatch run` does not run the command.
     NotAcquired {
         key: String,
         #[serde(flatten)]
@@ -136,7 +141,10 @@ impl Event {
 impl Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waiting { key, holding } => {
+            Self::Waiting { key, holding, is_reader: true } if holding.is_shared() => {
+                write!(f, "waiting for {}, {}: {READER_REFUSAL}", printable(key), holding.summary())
+            }
+            Self::Waiting { key, holding, .. } => {
                 write!(f, "waiting for {}, {holding}", printable(key))
             }
             Self::Unreachable { key, message } => {
@@ -153,7 +161,7 @@ impl Display for Event {
                 write!(f, "cannot campaign for {} now, trying again: {message}", printable(key))
             }
             Self::NotAcquired { key, holding, .. }
-                if holding.held_by.is_some() && !holding.done =>
+                if holding.held_by.is_some() && !holding.done && !holding.is_shared() =>
             {
                 write!(f, "did not acquire {}, {holding}", printable(key))
             }

@@ -11,7 +11,10 @@ use std::{
 use redlatch::{LockStatus, NodeVote, OwnerToken};
 use serde::Serialize;
 
-use super::format::{self, Timestamp, millis, short_duration};
+use super::{
+    format::{self, Timestamp, millis, short_duration},
+    readers::{self, ReaderInfo},
+};
 
 /// Earlier versions appended this to the owner token of a key that was kept after its release.
 const LEGACY_KEPT_SUFFIX: &str = ":released";
@@ -21,7 +24,7 @@ const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
 /// The holder of a lock, or the mark that a release left under its key. In JSON the fields are flattened into the
-/// enclosing object.
+/// enclosing object. For a shared lock, all fields but `readers` describe the reader whose lease ends last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct HolderInfo {
     /// The text from [`label`], or `None` if the lock is free.
@@ -30,6 +33,8 @@ pub(crate) struct HolderInfo {
     pub(crate) held_since: Option<Timestamp>,
     /// Whether the key holds a done mark instead of a live lock.
     pub(crate) done: bool,
+    /// Empty unless the lock is shared.
+    pub(crate) readers: Vec<ReaderInfo>,
     #[serde(skip)]
     details: Details,
 }
@@ -59,6 +64,7 @@ impl HolderInfo {
             expires_in_ms: status.expires_in().map(millis),
             held_since,
             done: state == HoldState::Done,
+            readers: readers::from_status(status),
             details: Details {
                 name: status.holder().map(str::to_owned),
                 taken_at: status.taken_at().map(Timestamp),
@@ -66,6 +72,25 @@ impl HolderInfo {
                 may_be_renewed,
             },
         })
+    }
+
+    /// Whether readers hold the lock.
+    pub(crate) const fn is_shared(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    /// Whether `label` is that of the holder, or of one of the readers.
+    pub(crate) fn includes(&self, label: Option<&str>) -> bool {
+        self.held_by.as_deref() == label
+            || self.readers.iter().any(|reader| Some(&*reader.held_by) == label)
+    }
+
+    /// The holder's label, or `shared by 2 readers`. Unlike `held_by`, it does not change when readers renew.
+    pub(crate) fn summary(&self) -> String {
+        match self.readers.len() {
+            0 => self.held_by.clone().unwrap_or_default(),
+            count => format!("shared by {}", readers::format_count(count)),
+        }
     }
 
     /// Whether the holder renews the lock, and the last renewal was on schedule.
@@ -95,7 +120,11 @@ impl Display for HolderInfo {
             return remaining
                 .map_or(Ok(()), |remaining| write!(f, "; it can run again in {remaining}"));
         }
-        write!(f, "held by {}", self.held_by.as_deref().unwrap_or("nobody"))?;
+        if self.is_shared() {
+            f.write_str(&self.summary())?;
+        } else {
+            write!(f, "held by {}", self.held_by.as_deref().unwrap_or("nobody"))?;
+        }
         if let Some(since) = self.held_since {
             write!(f, " since {since}")?;
         }

@@ -36,6 +36,8 @@ pub(crate) struct Progress<'a> {
     /// The lock's key, or the keys of a semaphore's first permits. Never empty.
     keys: Vec<String>,
     reporter: &'a Reporter,
+    /// Whether this process waits for a shared lock.
+    is_reader: bool,
     /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
 }
@@ -63,7 +65,13 @@ impl<'a> Progress<'a> {
         keys: Vec<String>,
         reporter: &'a Reporter,
     ) -> Self {
-        Self { manager, keys, reporter, has_reported: AtomicBool::new(false) }
+        Self { manager, keys, reporter, is_reader: false, has_reported: AtomicBool::new(false) }
+    }
+
+    /// Sets whether this process waits for a shared lock, in which case other readers are not what it waits for.
+    pub(crate) const fn for_reader(mut self, is_reader: bool) -> Self {
+        self.is_reader = is_reader;
+        self
     }
 
     pub(crate) fn has_reported(&self) -> bool {
@@ -73,7 +81,7 @@ impl<'a> Progress<'a> {
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
         let started_at = Instant::now();
-        let mut last_report: Option<(Option<String>, Instant)> = None;
+        let mut last_report: Option<(String, Instant)> = None;
         let mut outage = Outage::default();
         sleep(INITIAL_DELAY).await;
         loop {
@@ -85,22 +93,21 @@ impl<'a> Progress<'a> {
             }
             if let Some(blocker) = &current {
                 self.has_reported.store(true, Ordering::Relaxed);
-                let held_by = &blocker.holder.held_by;
+                let summary = blocker.holder.summary();
                 let is_repeat = last_report.as_ref().is_some_and(|(last, reported_at)| {
-                    last == held_by && reported_at.elapsed() < REMINDER_INTERVAL
+                    *last == summary && reported_at.elapsed() < REMINDER_INTERVAL
                 });
                 if !is_repeat && !self.reporter.has_status_line() {
-                    last_report = Some((held_by.clone(), polled_at));
-                    self.reporter.emit(&blocker.event());
+                    last_report = Some((summary, polled_at));
+                    self.reporter.emit(&blocker.event(self.is_reader));
                 }
             }
             while polled_at.elapsed() < POLL_INTERVAL {
                 outage.update(self);
                 if self.reporter.has_status_line() {
                     let waited = format::short_duration(started_at.elapsed());
-                    let line = current
-                        .as_ref()
-                        .map(|current| format!("{} (waited {waited})", current.event()));
+                    let event = current.as_ref().map(|current| current.event(self.is_reader));
+                    let line = event.map(|event| format!("{event} (waited {waited})"));
                     self.reporter.set_status_line(line);
                 }
                 sleep(REDRAW_INTERVAL).await;
@@ -131,12 +138,12 @@ impl Drop for Progress<'_> {
 }
 
 impl Blocker {
-    fn event(&self) -> Event {
+    fn event(&self, is_reader: bool) -> Event {
         let remaining =
             self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
         let mut holder = self.holder.clone();
         holder.expires_in_ms = remaining.map(format::millis);
-        Event::Waiting { key: self.key.clone(), holding: holder }
+        Event::Waiting { key: self.key.clone(), holding: holder, is_reader }
     }
 }
 
