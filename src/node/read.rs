@@ -164,10 +164,10 @@ fn is_unreadable_key(failure: &Failure) -> bool {
     is_key_error(failure) || matches!(failure, Failure::Redis(error) if is_wrong_type(error))
 }
 
-/// Whether `value` has the form of a generated owner token, with or without a mark.
+/// Whether `value` has the form of a generated owner token, with or without a mark, or of a list of readers.
 fn is_generated_owner_token(value: &[u8]) -> bool {
     let value = OwnerToken::from_stored(value);
-    value.unmarked().unwrap_or(value).looks_generated()
+    value.is_reader_list() || value.unmarked().unwrap_or(value).looks_generated()
 }
 
 fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {

@@ -228,6 +228,9 @@ async fn inspect_and_list_show_readers(fixture: Fixture) {
     let _anna = reader(&manager).holder("anna").await.unwrap();
     fixture.wait_until_set("k").await;
     let bert = reader(&manager).holder("bert").ttl(2 * LONG_TTL).await.unwrap();
+    // A list of readers is recognised even if its counter was evicted.
+    manager.inspect("k").await.unwrap();
+    fixture.servers().iter().for_each(|server| server.del("{k}:fence"));
     let listed = manager.list("*", 10).await.unwrap().remove("k").unwrap();
     for status in [manager.inspect("k").await.unwrap(), listed] {
         let names: Vec<_> = status.readers().iter().map(|reader| reader.holder()).collect();
