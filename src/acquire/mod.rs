@@ -59,9 +59,27 @@ pub(crate) fn acquire(
     let mut acquire = Acquire::new(engine, spec, group, limits);
     // Not an `async fn`, whose future would store the arguments twice. That adds up over thousands of waiters.
     async move {
-        let result = acquire.run().await;
-        acquire.metrics.finish(result.as_ref().err());
+        let LockSpec { key, label, .. } = &acquire.spec;
+        let span = tracing::debug_span!(target: targets::ACQUIRE, "wait", key = &*key.name, label);
+        let result = acquire.run().instrument(span).await;
+        record_result(&mut acquire.metrics, result.as_ref());
         result
+    }
+}
+
+/// Records the result of a request in its metrics, and logs a success.
+pub(crate) fn record_result(metrics: &mut AcquireMetrics, result: Result<&ClaimGuard, &Error>) {
+    metrics.finish(result.err());
+    if let Ok(claim) = result.map(ClaimGuard::claim) {
+        tracing::debug!(
+            target: targets::LOCK,
+            parent: &claim.span(),
+            key = claim.key(),
+            fencing_token = claim.fencing_token().get(),
+            waited = ?metrics.started_at.elapsed(),
+            attempts = metrics.failed_attempts.saturating_add(1),
+            "lock acquired"
+        );
     }
 }
 

@@ -218,7 +218,7 @@ impl Claim {
         }
     }
 
-    /// The span that covers the time for which the lock is held.
+    /// The `hold` span, which covers the time for which the lock is held. If that is disabled, the span of the caller.
     pub(crate) fn span(&self) -> Span {
         lock(&self.state).span.clone()
     }

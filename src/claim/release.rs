@@ -75,46 +75,51 @@ impl Claim {
     /// Withdraws the claim and selects the nodes that need a release. Only releases may be sent afterwards. Idempotent.
     pub(crate) fn withdraw(&self) {
         let mut state = lock(&self.state);
-        if state.release.is_none() {
-            let now = clock::now();
-            let was_held = state.lease.is_some();
-            let lost = state.check_lost(now);
-            // Closing the manager does not shorten the time that the nodes have granted.
-            let was_valid = state.lease.as_ref().is_some_and(|lease| match lost {
-                Some(LossReason::Closed) => now < lease.valid_until,
-                lost => lost.is_none(),
-            });
-            // A failed adoption must leave the existing lock alone.
-            let is_responsible_for_keys = was_held || self.origin == Origin::Acquired;
-            for node_state in &mut state.node_states {
-                if is_responsible_for_keys && self.must_release(node_state) {
-                    node_state.release = ReleaseState::Pending;
-                }
-            }
-            let token = state.lease.as_ref().map(|lease| lease.token);
-            let marked_until =
-                state.lease.as_ref().and_then(|lease| lease.keep_until(was_valid, now));
-            if let Some(lease) = &mut state.lease {
-                lease.was_withdrawn_before_loss = lost.is_none();
-                metrics::record_hold_ended(
-                    self.label,
-                    now.saturating_duration_since(lease.acquired_at),
-                );
-            }
-            state.release = Some(Box::new(Release {
-                started_at: now,
-                tries: 0,
-                round: 0,
-                was_valid,
-                token,
-                marked_until,
-                is_confirmed: false,
-                has_warned: false,
-                is_orphaned: false,
-            }));
+        if state.release.is_some() {
+            return;
         }
-        let span = mem::replace(&mut state.span, Span::none());
+        let now = clock::now();
+        let was_held = state.lease.is_some();
+        let lost = state.check_lost(now);
+        // Closing the manager does not shorten the time that the nodes have granted.
+        let was_valid = state.lease.as_ref().is_some_and(|lease| match lost {
+            Some(LossReason::Closed) => now < lease.valid_until,
+            lost => lost.is_none(),
+        });
+        // A failed adoption must leave the existing lock alone.
+        let is_responsible_for_keys = was_held || self.origin == Origin::Acquired;
+        for node_state in &mut state.node_states {
+            if is_responsible_for_keys && self.must_release(node_state) {
+                node_state.release = ReleaseState::Pending;
+            }
+        }
+        let token = state.lease.as_ref().map(|lease| lease.token);
+        let marked_until = state.lease.as_ref().and_then(|lease| lease.keep_until(was_valid, now));
+        let held_for = state.lease.as_mut().map(|lease| {
+            lease.was_withdrawn_before_loss = lost.is_none();
+            now.saturating_duration_since(lease.acquired_at)
+        });
+        state.release = Some(Box::new(Release {
+            started_at: now,
+            tries: 0,
+            round: 0,
+            was_valid,
+            token,
+            marked_until,
+            is_confirmed: false,
+            has_warned: false,
+            is_orphaned: false,
+        }));
+        let (span, is_forgotten) =
+            (mem::replace(&mut state.span, Span::none()), state.is_forgotten);
         drop(state);
+        if let Some(held_for) = held_for {
+            metrics::record_hold_ended(self.label, held_for);
+            if !is_forgotten {
+                let key = self.key();
+                tracing::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
+            }
+        }
         drop(span);
         self.changed.notify_waiters();
     }

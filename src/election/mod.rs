@@ -10,6 +10,7 @@ pub(crate) mod watch;
 use std::{fmt, ops::ControlFlow, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
+use tracing::Instrument;
 
 use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
@@ -304,7 +305,10 @@ impl Election {
                 Ok(guard) => {
                     failures = 0;
                     has_warned = false;
-                    match guard.while_held(work.clone()(&mut state, &guard)).await {
+                    match guard
+                        .while_held(work.clone()(&mut state, &guard).instrument(guard.span()))
+                        .await
+                    {
                         Ok(ControlFlow::Break(value)) => {
                             warn_if_unconfirmed(guard.release().await);
                             return Ok(value);

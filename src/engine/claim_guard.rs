@@ -118,6 +118,8 @@ impl ClaimGuard {
             fencing_token = token,
             label
         );
+        // Above the debug level, the warning about a loss must still appear in the caller's span.
+        let span = if span.is_disabled() { caller_span.clone() } else { span };
         if !claim.try_hold(token, ttl, span) {
             let key = claim.key().to_owned();
             let elapsed = clock::now() - started;

@@ -79,6 +79,7 @@ pub(crate) async fn extend_once(
         return Err(summary.into_error(claim.key()));
     }
     claim.set_ttl(ttl);
+    tracing::debug!(target: targets::LOCK, parent: &claim.span(), key = claim.key(), ?ttl, "lock extended");
     Ok(())
 }
 

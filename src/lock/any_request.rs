@@ -16,6 +16,7 @@ use crate::{
     acquire::{
         any::{AnyOf, AttemptParams},
         attempt::{Fanout, LockSpec},
+        record_result,
     },
     engine::Engine,
     error::{Error, Result},
@@ -143,7 +144,7 @@ impl LockAnyRequest {
             sleep(jitter(RETRY_DELAY_STEP * attempt_number)).await;
         };
         acquire_metrics.failed_attempts = attempt_number - u32::from(result.is_ok());
-        acquire_metrics.finish(result.as_ref().err());
+        record_result(&mut acquire_metrics, result.as_ref());
         let claim_guard = result?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))

@@ -6,7 +6,7 @@
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
@@ -95,6 +95,11 @@ impl LockGuard {
 
     pub(crate) const fn claim(&self) -> &Arc<Claim> {
         self.claim_guard.claim()
+    }
+
+    /// The span in which work under this lock runs.
+    pub(crate) fn span(&self) -> Span {
+        self.claim().span()
     }
 
     pub(crate) const fn engine(&self) -> &Arc<Engine> {

@@ -19,7 +19,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt, future::lazy};
 use tokio::time::Instant;
-use tracing::Span;
+use tracing::{Instrument, Span};
 
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
@@ -121,7 +121,7 @@ fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
 
 /// Runs `work` while `guard` holds its auto-renewed lock, then releases the lock.
 async fn run_locked<T>(guard: LockGuard, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
-    let value = guard.while_held(work(&guard)).await?;
+    let value = guard.while_held(work(&guard).instrument(guard.span())).await?;
     check_release(guard.release().await)?;
     Ok(value)
 }

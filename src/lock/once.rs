@@ -16,7 +16,7 @@ use crate::{
     acquire::{
         self,
         attempt::{AttemptError, Fanout, LockSpec, attempt},
-        attempt_span, policy,
+        attempt_span, policy, record_result,
     },
     engine::{Engine, claim_guard::ClaimGuard},
     error::{Error, Result},
@@ -139,7 +139,7 @@ impl LockRequest {
             }
             Once::Done { retry_after } => return Ok(Once::Done { retry_after }),
         };
-        match guard.while_held(work(&guard)).await? {
+        match guard.while_held(work(&guard).instrument(guard.span())).await? {
             Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
             Err(error) => {
                 warn_if_unconfirmed(guard.release().await);
@@ -253,7 +253,7 @@ async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Resul
         }
         sleep(MIN_SPLIT_RETRY_DELAY + jitter(SPLIT_RETRY_BACKOFF.delay(attempt_number - 1))).await;
     };
-    acquire_metrics.finish(result.as_ref().err());
+    record_result(&mut acquire_metrics, result.as_ref());
     result
 }
 

@@ -19,10 +19,10 @@ use crate::Error;
 use crate::{
     acquire::{
         attempt::{Fanout, LockSpec, attempt},
-        attempt_span,
+        attempt_span, record_result,
     },
     claim::command::Precedence,
-    engine::Engine,
+    engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
     metrics::AcquireMetrics,
@@ -75,7 +75,7 @@ impl LockRequest {
     pub(super) async fn try_without_overtaking(
         mut self,
         deadline: Option<Instant>,
-    ) -> Option<LockGuard> {
+    ) -> Option<ClaimGuard> {
         let key = build_key(&self.engine, &self.options, mem::take(&mut self.key)).ok()?;
         if self.engine.check_open().is_err() || self.engine.queues.has_waiters(&key) {
             return None;
@@ -83,7 +83,7 @@ impl LockRequest {
         let spec = build_spec(&self.engine, &self.options, Ok(key), false).ok()?;
         let spec = LockSpec { precedence: Precedence::Yield, ..spec };
         let attempt = attempt(&self.engine, &spec, Fanout::All, deadline);
-        attempt.instrument(attempt_span(&spec, 1)).await.ok().map(LockGuard::new)
+        attempt.instrument(attempt_span(&spec, 1)).await.ok()
     }
 
     fn acquire_inner(
@@ -214,7 +214,7 @@ impl LockRequest {
         let attempt = attempt.instrument(attempt_span(&spec, 1));
         let result = attempt.await.map_err(|failure| failure.error);
         acquire_metrics.failed_attempts = u32::from(result.is_err());
-        acquire_metrics.finish(result.as_ref().err());
+        record_result(&mut acquire_metrics, result.as_ref());
         let claim_guard = result?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))

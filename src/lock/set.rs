@@ -7,6 +7,7 @@ use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
+use tracing::Span;
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
@@ -316,6 +317,11 @@ impl LockSet {
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
         join_results(self.into_guards().into_iter().map(LockGuard::release)).await
+    }
+
+    /// The span in which work under these locks runs: that of the first lock.
+    pub(super) fn span(&self) -> Span {
+        self.guards.first().map_or_else(Span::none, LockGuard::span)
     }
 
     fn claims(&self) -> impl Iterator<Item = &Claim> {

@@ -8,11 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{FutureExt, StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
+use futures_util::{StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
 use tokio::time::{Instant, Interval, interval_at};
+use tracing::Instrument;
 
 use super::loss::check_release;
 use crate::{
+    acquire::record_result,
     engine::Engine,
     error::{Error, Result},
     lock::{
@@ -178,7 +180,7 @@ impl LockSetRequest {
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockSet) -> T) -> Result<T> {
         self.options.auto_renew = true;
         let set = self.acquire().await?;
-        let value = set.while_held(work(&set)).await?;
+        let value = set.while_held(work(&set).instrument(set.span())).await?;
         check_release(set.release().await)?;
         Ok(value)
     }
@@ -221,19 +223,14 @@ impl LockSetRequest {
         let started_at = Instant::now();
         let mut attempts: FuturesOrdered<_> = requests
             .iter()
-            .map(|request| {
-                request
-                    .clone()
-                    .try_without_overtaking(deadline)
-                    .map(|guard| guard.map(without_loss_warning))
-            })
+            .map(|request| request.clone().try_without_overtaking(deadline))
             .collect();
         let mut prefix = Vec::with_capacity(requests.len());
-        while let Some(guard) = attempts.next().await.flatten() {
+        while let Some(claim_guard) = attempts.next().await.flatten() {
             let mut acquire_metrics = AcquireMetrics::start(self.options.label);
             acquire_metrics.started_at = started_at;
-            acquire_metrics.finish(None);
-            prefix.push(guard);
+            record_result(&mut acquire_metrics, Ok(&claim_guard));
+            prefix.push(without_loss_warning(LockGuard::new(claim_guard)));
         }
         prefix
     }

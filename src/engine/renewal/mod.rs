@@ -464,6 +464,8 @@ impl PendingRenewal {
     fn on_success(&self, valid_until: Instant, now: Instant) -> Option<Instant> {
         let claim = &self.claim;
         claim.clear_renewal_failures();
+        let (key, ttl) = (claim.key(), self.extension.ttl);
+        tracing::debug!(target: targets::LOCK, parent: &claim.span(), key, ?ttl, "lock renewed");
         metrics::record_renewed(claim.label, self.old_deadline.saturating_duration_since(now));
         emit(claim, || RenewalEvent::Renewed {
             key: claim.key().to_owned(),

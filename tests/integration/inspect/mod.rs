@@ -2,6 +2,7 @@
 
 mod held_since;
 mod list;
+mod log_output;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod preflight;

@@ -1,0 +1,143 @@
+//! The lines that the stock `tracing_subscriber::fmt` prints during the life of a lock.
+
+use std::io::Write;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
+
+use redlatch::LockManager;
+use tokio::time::sleep;
+use tracing::subscriber::DefaultGuard;
+use tracing::{Instrument, Level};
+use tracing_subscriber::fmt::format::FmtSpan;
+
+use crate::support::{millis, secs};
+
+/// The output of the stock subscriber on this thread, without timestamps.
+#[derive(Clone, Default)]
+struct Output(Arc<Mutex<Vec<u8>>>);
+
+impl Output {
+    fn capture(level: Level, span_events: FmtSpan) -> (Self, DefaultGuard) {
+        let output = Self::default();
+        let writer = output.clone();
+        let builder = tracing_subscriber::fmt().with_max_level(level).with_span_events(span_events);
+        let subscriber =
+            builder.without_time().with_ansi(false).with_writer(move || writer.clone());
+        (output, tracing::subscriber::set_default(subscriber.finish()))
+    }
+
+    fn lines(&self) -> Vec<String> {
+        let bytes = self.0.lock().unwrap();
+        str::from_utf8(&bytes).unwrap().lines().map(|line| line.trim().to_owned()).collect()
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn life_of_lock_is_logged_as_documented_in_memory() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let request = LockManager::in_memory().lock("invoice:42").ttl(secs(30));
+    let work = request.run(async |guard| {
+        tracing::info!(target: "shop", "charging the card");
+        sleep(secs(12)).await;
+        guard.extend(secs(60)).await.unwrap();
+        guard.fencing_token().to_string()
+    });
+    let token = work.instrument(tracing::info_span!("request", id = 7)).await.unwrap();
+
+    let lines = output.lines().join("\n").replace(&token, "1798236000123456");
+    let spans = r#"request{id=7}:hold{key="invoice:42" fencing_token=1798236000123456}:"#;
+    let expected = [
+        format!(
+            r#"DEBUG {spans} redlatch::lock: lock acquired key="invoice:42" fencing_token=1798236000123456 waited=0ns attempts=1"#
+        ),
+        format!("INFO {spans} shop: charging the card"),
+        format!(r#"DEBUG {spans} redlatch::lock: lock renewed key="invoice:42" ttl=30s"#),
+        format!(r#"DEBUG {spans} redlatch::lock: lock extended key="invoice:42" ttl=60s"#),
+        format!(
+            r#"DEBUG {spans} redlatch::lock: lock released key="invoice:42" held_for=12s was_valid=true"#
+        ),
+    ];
+    assert_eq!(lines, expected.join("\n"));
+    let manual = include_str!("../../../docs/operations.md");
+    assert!(expected.iter().all(|line| manual.contains(line)), "operations.md shows other lines");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_span_covers_whole_wait_in_memory() {
+    let manager = LockManager::in_memory();
+    manager.lock("k").ttl(millis(800)).await.unwrap().forget();
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NEW | FmtSpan::CLOSE);
+    let _guard = manager.lock("k").await.unwrap();
+
+    let lines = output.lines();
+    let (acquired, waiting) = lines.split_last().unwrap();
+    let waiting: Vec<_> = waiting.iter().filter(|line| !line.contains("hold{")).collect();
+    assert!(waiting.iter().all(|line| line.starts_with(r#"DEBUG wait{key="k"}:"#)), "{lines:#?}");
+    let count = |text: &str| waiting.iter().filter(|line| line.contains(text)).count();
+    assert_eq!(count(r#"wait{key="k"}: redlatch::acquire: new"#), 1, "{lines:#?}");
+    let attempts = count("attempt failed") + 1;
+    assert!(attempts > 1 && acquired.ends_with(&format!("attempts={attempts}")), "{lines:#?}");
+    assert!(acquired.contains("waited=80"), "{acquired}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_request_logs_acquire_and_runs_work_in_hold_span_in_memory() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let manager = LockManager::in_memory();
+    let work = || tracing::info!(target: "shop", "working");
+    let once = manager.lock("once").run_once(secs(1), async |_| {
+        work();
+        Ok::<_, ()>(())
+    });
+    once.await.unwrap();
+    let election = manager.election("leader");
+    let lead = election.lead(async |_| {
+        work();
+        ControlFlow::Break(())
+    });
+    lead.await.unwrap();
+    manager.lock_all(["set"]).run(async |_| work()).await.unwrap();
+    manager.lock_any(["any"]).run(async |_| work()).await.unwrap();
+    drop(manager.lock("try").try_acquire().await.unwrap());
+    drop(manager.lock_any(["try any"]).try_acquire().await.unwrap());
+
+    let lines = output.lines();
+    let count = |key: &str, text: &str| {
+        let span = format!(r#"hold{{key="{key}" "#);
+        lines.iter().filter(|line| line.contains(&span) && line.contains(text)).count()
+    };
+    for key in ["once", "leader", "set", "any", "try", "try any"] {
+        let counts = ["lock acquired", "working", "lock released"].map(|text| count(key, text));
+        assert_eq!(counts, [1, usize::from(!key.starts_with("try")), 1], "{key}: {lines:#?}");
+    }
+}
+
+#[test]
+fn blocking_work_runs_in_hold_span() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let request = LockManager::in_memory().lock("k");
+    request.blocking_run(|_| tracing::info!(target: "shop", "working")).unwrap();
+    let is_work = |line: &String| line.starts_with("INFO hold{") && line.ends_with("working");
+    assert!(output.lines().iter().any(is_work), "{:#?}", output.lines());
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_keeps_span_of_caller_at_info_level_in_memory() {
+    let (output, _default) = Output::capture(Level::INFO, FmtSpan::NONE);
+    let request = LockManager::in_memory().lock("k").ttl(secs(10)).auto_renew().max_hold(secs(10));
+    let _guard =
+        request.acquire().instrument(tracing::info_span!("request", id = 7)).await.unwrap();
+    sleep(secs(11)).await;
+    let [line] = &output.lines()[..] else { panic!("{:#?}", output.lines()) };
+    assert!(line.starts_with("WARN request{id=7}: redlatch::lock: lock lost"), "{line}");
+}
