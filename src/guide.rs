@@ -14,8 +14,6 @@
 //! [performance]: performance
 //! [errors]: errors
 //! [troubleshooting]: troubleshooting
-//! [when not]: when_not
-//! [FAQ]: faq
 //! [architecture]: https://github.com/redlatch/redlatch/blob/main/docs/ARCHITECTURE.md
 //! [proofs]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md
 //! [stored format]: https://github.com/redlatch/redlatch/blob/main/docs/stored-format.md
@@ -58,39 +56,42 @@ macro_rules! link_definitions {
             "[job once]: crate::guide::cli#a-job-that-runs-once\n",
             "[jump]: crate::guide::choosing#clocks-that-jump\n",
             "[keys]: crate::guide::operations#keys-in-redis\n",
-            "[leader]: crate::guide::recipes#a-leader-among-several\n",
+            "[late acquire]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md#the-remaining-case\n",
+            "[leader]: crate::guide::recipes#leader-election\n",
             "[limits]: crate::guide::configuration#limits\n",
             "[log lines]: crate::guide::troubleshooting#log-lines\n",
+            "[lost nodes]: crate::guide::operations#when-nodes-are-lost\n",
             "[max_hold]: crate::guide::using#how-long-to-hold\n",
             "[metrics]: crate::guide::operations#metrics\n",
             "[model]: https://github.com/redlatch/redlatch/tree/main/model\n",
             "[moving]: crate::guide::moving\n",
             "[nodes]: crate::guide::configuration#nodes\n",
             "[number of nodes]: crate::guide::choosing#number-of-nodes\n",
-            "[once]: crate::guide::recipes#work-that-is-to-succeed-once\n",
+            "[once]: crate::guide::recipes#a-job-that-should-succeed-once\n",
             "[outage]: crate::guide::using#outages\n",
             "[payment]: crate::guide::recipes#a-payment\n",
+            "[permissions]: crate::guide::operations#acl-permissions\n",
             "[persistence]: crate::guide::choosing#persistence\n",
-            "[pool]: crate::guide::recipes#a-pool-of-workers-over-several-hosts\n",
+            "[pool]: crate::guide::recipes#a-worker-pool-across-hosts\n",
             "[promises]: crate::guide::promises\n",
             "[proofs]: https://github.com/redlatch/redlatch/blob/main/docs/proofs.md\n",
             "[quarantine]: crate::guide::choosing#restart-quarantine\n",
             "[readers]: crate::guide::correctness#tokens-of-readers\n",
             "[recipes]: crate::guide::recipes\n",
             "[renewal]: crate::guide::using#renewal\n",
-            "[rights]: crate::guide::operations#rights\n",
+            "[rights]: crate::guide::operations#acl-permissions\n",
             "[run]: crate::guide::using#work-under-a-lock\n",
             "[sentinel]: crate::guide::configuration#cluster-and-sentinel\n",
             "[settings]: crate::guide::operations#settings-of-the-servers\n",
             "[SQL]: crate::guide::correctness#sql\n",
+            "[stored format]: https://github.com/redlatch/redlatch/blob/main/docs/stored-format.md\n",
             "[testing]: crate::guide::testing\n",
             "[TLS]: crate::guide::operations#tls\n",
             "[troubleshooting]: crate::guide::troubleshooting\n",
             "[unfenced]: crate::guide::correctness#unfenced-locks\n",
+            "[upgrading]: crate::guide::operations#upgrading-redlatch\n",
             "[URLs]: crate::guide::configuration#urls\n",
             "[variables]: crate::guide::cli#servers-and-settings\n",
-            "[web service]: crate::guide::errors#in-a-web-service\n",
-            "[when not]: crate::guide::when_not\n",
         )
     };
 }
@@ -121,8 +122,6 @@ chapters! {
     performance "performance.md"
     errors "errors.md"
     troubleshooting "troubleshooting.md"
-    when_not "when-not.md"
-    faq "faq.md"
 }
 
 // This chapter's example needs `test-util`. Without that feature, the chapter is rendered but not tested.
@@ -130,3 +129,11 @@ chapters! {
 chapters! {
     testing "testing.md"
 }
+
+/// This chapter is now [a section of Choosing](crate::guide::choosing#when-not-to-use-it).
+#[deprecated(note = "see `guide::choosing`")]
+pub mod when_not {}
+
+/// The answers are now in [Using locks](crate::guide::using) and [the other chapters](crate::guide).
+#[deprecated(note = "see `guide::using` and the other chapters")]
+pub mod faq {}
