@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-/// The crate's result.
+/// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a lock could not be acquired, extended, released or relied on.
@@ -26,7 +26,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// let _held = manager.lock("nightly").acquire().await?;
 /// match manager.lock("nightly").try_acquire().await {
 ///     Ok(_guard) => println!("this process does the work"),
-///     Err(error) if error.is_contended() => println!("another one does: {error}"),
+///     Err(error) if error.is_contended() => println!("another process does the work: {error}"),
 ///     Err(error) => return Err(error),
 /// }
 /// # Ok(()) }
@@ -42,6 +42,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[non_exhaustive]
 pub enum Error {
     /// Another owner holds the lock.
+    ///
+    /// An attempt also fails with this error if it has to let an older waiter go first, or if a
+    /// [shared](crate::LockRequest::shared) lock has no room for another reader.
     #[error(
         "lock {key:?} is {}",
         HeldStatus { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
@@ -50,7 +53,7 @@ pub enum Error {
     AlreadyHeld {
         /// The lock's key.
         key: String,
-        /// The holder's remaining TTL, if it has one: the longest that a crashed holder can block others.
+        /// The holder's remaining TTL, if it has one. A crashed holder blocks others for at most this long.
         retry_after: Option<Duration>,
         /// The [name](crate::LockRequest::holder) of that holder, if it has one. If several nodes report different
         /// holders, this is the holder whose TTL is in `retry_after`.

@@ -1,12 +1,12 @@
 //! Distributed locks on Redis, on a single node or on a majority of several independent nodes (Redlock), with fencing
-//! tokens, auto-renewal, cancel-safe acquires and a loss signal that network delays cannot hold up.
+//! tokens and cancel-safe acquires. A lock can be renewed in the background, and can stop your work when it is lost.
 //!
 //! ```
 //! use std::time::Duration;
 //! use redlatch::LockManager;
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
-//! // With a server: LockManager::single("redis://127.0.0.1:6379").build()?
+//! // With a server: LockManager::single("redis://127.0.0.1:6379").key_prefix("lock:").build()?
 //! let manager = LockManager::in_memory();
 //!
 //! let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?;
@@ -14,20 +14,29 @@
 //! guard.extend(Duration::from_secs(10)).await?;
 //! guard.release().await?; // or just drop it
 //!
-//! // Acquires, renews, works and releases. Drops the work if the lock is lost.
+//! // Acquires the lock, renews it while the work runs, and releases it. Drops the work if the lock is lost.
 //! let report = manager.lock("report").run(async |guard| guard.fencing_token()).await?;
 //!
-//! manager.close().await; // last: finishes the releases that still run in the background
+//! manager.close().await; // before the program exits: waits for the releases that still run in the background
 //! # Ok(()) }
 //! ```
 //!
-//! # What a lock here is, and is not
+//! # Before you rely on a lock
 //!
 //! A lock is a **lease**: Redis deletes it when its time to live (TTL) is over, whether its holder has finished or not.
 //! If you use the lock only to avoid duplicate work, a lease is all you need. If two holders at once would corrupt
 //! something, the protected resource must also check the [fencing token](LockGuard::fencing_token) of every write,
 //! because a holder can be paused at any point and resume after another client has acquired its lock (Kleppmann, "How
 //! to do distributed locking", 2016).
+//!
+//! **A plain [`acquire`](LockRequest::acquire) does not renew the lock, and does not stop your work when the lock is
+//! lost.** [`run`](LockRequest::run) does both. If you keep the guard yourself, renew the lock with
+//! [`auto_renew`](LockRequest::auto_renew) or [`start_renewal`](LockGuard::start_renewal), and watch for its loss with
+//! [`while_held`](LockGuard::while_held) or [`lost`](LockGuard::lost).
+//!
+//! **The key of a lock is a Redis key.** If you lock `invoice:42` and then write your own data to `invoice:42` in the
+//! same database, the write destroys the lock. Keep locks and data apart with a
+//! [`key_prefix`](LockManagerBuilder::key_prefix) such as `"lock:"`.
 //!
 //! # The guide
 //!
@@ -46,21 +55,22 @@
 //! | [The command](guide::cli) | to run cron jobs, deployments and services under a lock from a shell |
 //! | [FAQ](guide::faq) | for short answers |
 //!
-//! # The types, in the order in which you meet them
+//! # The main types
 //!
-//! 1. [`LockManager`] connects to the nodes. Make one with [`single`](LockManager::single) or
+//! 1. [`LockManager`] connects to the nodes. Create one with [`single`](LockManager::single) or
 //!    [`quorum`](LockManager::quorum), and clone it. Specify each node as a URL, or as a [`Node`] for more settings.
-//! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it. It
-//!    ends with [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or
-//!    [`run`](LockRequest::run). [`LockSetRequest`], from [`lock_all`](LockManager::lock_all), takes several keys.
-//!    [`LockAnyRequest`], from [`lock_any`](LockManager::lock_any) or [`semaphore`](LockManager::semaphore), takes one
-//!    of several. [`Retry`] sets the delays between attempts.
-//! 3. [`LockGuard`] is a held lock: [`is_valid`](LockGuard::is_valid), [`extend`](LockGuard::extend),
-//!    [`lost`](LockGuard::lost), [`while_held`](LockGuard::while_held), [`release`](LockGuard::release).
-//!    [`LockSet`] is several held locks. [`FencingToken`] is for the resource that the lock protects.
-//! 4. [`Election`], from [`election`](LockManager::election), keeps one leader among several processes.
-//! 5. [`LockTicket`] hands a lock to another process.
-//! 6. [`Error`] distinguishes "held", "unreachable", "too late", "lost" and "misconfigured".
+//! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it.
+//!    With [`shared`](LockRequest::shared), several readers can hold the lock together. Send the request with
+//!    [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or [`run`](LockRequest::run).
+//!    [`Retry`] sets the delays between attempts.
+//! 3. [`LockGuard`] is a held lock, which you can [check](LockGuard::is_valid), [extend](LockGuard::extend) and
+//!    [release](LockGuard::release). Pass its [`FencingToken`] to the resource that the lock protects.
+//! 4. [`LockSetRequest`], from [`lock_all`](LockManager::lock_all), locks several keys and returns a [`LockSet`].
+//!    [`LockAnyRequest`], from [`lock_any`](LockManager::lock_any) or [`semaphore`](LockManager::semaphore), locks any
+//!    one of several keys.
+//! 5. [`Election`], from [`election`](LockManager::election), keeps one leader among several processes.
+//! 6. [`LockTicket`] hands a lock to another process.
+//! 7. [`Error`] distinguishes a held lock, unreachable nodes, a late grant, a lost lock and an invalid setting.
 //!
 //! # Features
 //!

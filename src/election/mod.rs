@@ -76,15 +76,16 @@ impl Election {
     /// cannot reach Redis may continue. Default: 15 seconds, or the manager's [restart
     /// quarantine](crate::LockManagerBuilder::restart_quarantine) if that is shorter.
     ///
-    /// The TTL must be between 1 ms and 24 h, or campaigning fails with [`Error::Config`]. The leader renews its lock
-    /// and observers poll it every third of the TTL, so use the same TTL for all participants.
+    /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift
+    /// allowance](crate::LockManagerBuilder::clock_drift). Otherwise campaigning fails with [`Error::Config`]. The
+    /// leader renews its lock and observers poll it every third of the TTL, so use the same TTL for all participants.
     ///
     /// ```
     /// # use std::time::Duration;
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let election = LockManager::in_memory().election("scheduler").ttl(Duration::from_secs(5));
-    /// let guard = election.campaign().await?; // if it dies, another leads within 5 s
+    /// let guard = election.campaign().await?; // if this process dies, another one leads within 5 s
     /// assert_eq!(guard.ttl(), Duration::from_secs(5));
     /// # Ok(()) }
     /// ```
@@ -238,7 +239,7 @@ impl Election {
     /// let mut terms = Vec::new();
     /// let leading = election.lead(async |guard| {
     ///     terms.push(guard.fencing_token());
-    ///     ControlFlow::Break("done") // or work for ever
+    ///     ControlFlow::Break("done") // a real leader would keep working
     /// });
     /// assert_eq!(leading.await?, "done");
     /// # Ok(()) }
@@ -274,7 +275,7 @@ impl Election {
     ///     election
     ///         .lead_cloned(async move |guard| {
     ///             println!("{name} leads in term {}", guard.fencing_token());
-    ///             ControlFlow::Break("done") // or work for ever
+    ///             ControlFlow::Break("done") // a real leader would keep working
     ///         })
     ///         .await
     /// });

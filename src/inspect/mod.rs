@@ -41,8 +41,8 @@ const MAX_CLOCK_SKEW_MICROS: u64 = 60_000_000;
 /// Who holds a lock and for how long, according to a majority of nodes: see
 /// [`LockManager::inspect`](crate::LockManager::inspect).
 ///
-/// For a [shared](crate::LockRequest::shared) lock, [`readers`](Self::readers) has a status for each reader, and the other
-/// methods describe the reader whose lease ends last.
+/// For a [shared](crate::LockRequest::shared) lock, [`readers`](Self::readers) has a status for each reader, and the
+/// other methods describe the reader that expires last.
 ///
 /// The status is a snapshot, and may be out of date by the time you read it.
 #[derive(Clone, Debug)]
@@ -101,8 +101,8 @@ impl LockStatus {
         Self { holder, readers, votes, subscriber_count: None }
     }
 
-    /// Returns the readers of a [shared](crate::LockRequest::shared) lock, starting with the one whose lease ends last.
-    /// The list is empty for any other lock. A reader counts if a majority of the nodes has it.
+    /// Returns the readers of a [shared](crate::LockRequest::shared) lock, starting with the one that expires last. The
+    /// list is empty for any other lock. A reader counts if a majority of the nodes has it.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -302,8 +302,8 @@ impl NodeVote {
         &self.node
     }
 
-    /// Returns the owner token under the key at this node, or `None` if there is none or the node did not answer.
-    /// For a shared lock, it is that of the reader whose lease ends last.
+    /// Returns the owner token under the key at this node, or `None` if there is none or the node did not answer. For a
+    /// shared lock, it is that of the reader that expires last.
     #[must_use]
     pub fn owner_token(&self) -> Option<&OwnerToken> {
         self.owner_token.as_ref()

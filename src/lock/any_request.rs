@@ -36,7 +36,8 @@ const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
 /// [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the same as `acquire`.
 ///
-/// The options are those of a [`LockRequest`](crate::LockRequest), except that you cannot supply an owner token.
+/// The options are those of a [`LockRequest`](crate::LockRequest), except for [`owner`](crate::LockRequest::owner) and
+/// [`shared`](crate::LockRequest::shared).
 ///
 /// ```
 /// # use std::time::Duration;
@@ -72,7 +73,8 @@ impl LockAnyRequest {
     ///
     /// If a lock is free, this usually takes one round trip. If other processes hold some of the locks, it may take two
     /// more: one to find a free lock, and one to acquire it. The release of any of the locks wakes the waiters. Within
-    /// one manager, waiters are served in order of arrival.
+    /// one manager, waiters are served in order of arrival. Unlike the waiters for a single lock, those of different
+    /// managers are not ordered, so a busy process can starve the others.
     ///
     /// # Cancel safety
     ///

@@ -20,8 +20,8 @@ macro_rules! blocking_requests {
             /// Blocking version of [`acquire`](Self::acquire). Call it from a plain thread, from `fn main` or inside
             /// [`spawn_blocking`](tokio::task::spawn_blocking), but not from an async task. It needs no runtime.
             ///
-            /// Renewals and releases then run on the manager's dedicated thread, unless the manager was used in a
-            /// runtime before.
+            /// Renewals and releases then run on the manager's dedicated thread, unless its background task is already
+            /// running on another runtime.
             ///
             /// # Errors
             ///

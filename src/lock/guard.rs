@@ -36,7 +36,7 @@ use crate::{
 /// let manager = LockManager::in_memory();
 /// let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?;
 ///
-/// let token = guard.fencing_token(); // goes along with every write
+/// let token = guard.fencing_token(); // send it with every write
 /// guard.extend(Duration::from_secs(20)).await?; // the work takes longer than planned
 /// let total = guard.while_held(async { 6 * 7 }).await?; // dropped if the lock is lost
 /// guard.release().await?;
@@ -51,8 +51,9 @@ use crate::{
 ///
 /// # Hold the lock for long enough
 ///
-/// Enable [`auto_renew`](crate::LockRequest::auto_renew), call [`start_renewal`](Self::start_renewal) on a lock that
-/// you already hold, or call [`extend`](Self::extend) between the steps of the work.
+/// A lock is not renewed by default. Enable [`auto_renew`](crate::LockRequest::auto_renew), call
+/// [`start_renewal`](Self::start_renewal) on a lock that you already hold, or call [`extend`](Self::extend) between the
+/// steps of the work.
 ///
 /// # Stop when the lock is lost
 ///
@@ -64,7 +65,9 @@ use crate::{
 /// | [`warn_before`](Self::warn_before) | work that needs time to clean up before the lock expires |
 /// | [`is_valid`](Self::is_valid), [`remaining`](Self::remaining) | loops, and code that blocks |
 ///
-/// All of them use the local deadline and need no reply from Redis.
+/// A loss does not interrupt your work unless you use one of these. All of them use the local deadline and need no
+/// reply from Redis. If the key is deleted or overwritten before the deadline, they detect that only after the next
+/// extend or renewal.
 ///
 /// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
 ///
@@ -119,7 +122,7 @@ impl LockGuard {
         self.claim().identity.key.is_shared
     }
 
-    /// Returns the value under the key in Redis, which proves ownership. Keep it out of logs.
+    /// Returns the owner token, which is stored under the key in Redis and proves ownership. Keep it out of logs.
     #[must_use]
     pub fn owner_token(&self) -> &OwnerToken {
         &self.claim().identity.owner
@@ -198,7 +201,7 @@ impl LockGuard {
     /// let guard = LockManager::in_memory().lock("k").ttl(Duration::from_secs(5)).await?;
     /// guard.extend(Duration::from_secs(60)).await?;
     /// assert_eq!(guard.ttl(), Duration::from_secs(60));
-    /// guard.try_extend(Duration::from_secs(90)).await?; // the same, without another try
+    /// guard.try_extend(Duration::from_secs(90)).await?; // the same, but without retries
     /// # Ok(()) }
     /// ```
     #[doc(alias("renew", "refresh"))]
@@ -234,7 +237,7 @@ impl LockGuard {
     }
 
     /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. Has no
-    /// effect if the lock is already renewed.
+    /// effect if renewal is already on.
     ///
     /// The interval counts from the last acquire, extend or renewal, so an overdue renewal is sent at once. The
     /// request's [`auto_renew_every`](crate::LockRequest::auto_renew_every),
@@ -273,7 +276,7 @@ impl LockGuard {
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
-    /// Stops renewing the lock, without releasing it. Has no effect if the lock is not renewed.
+    /// Stops renewing the lock, without releasing it. Has no effect if renewal is off.
     ///
     /// The lock lasts until its deadline, unless you extend it or [start renewal](Self::start_renewal) again. If it
     /// expires, the loss is logged and reported to [`on_renewal`](crate::LockRequest::on_renewal).
@@ -298,7 +301,8 @@ impl LockGuard {
     ///
     /// The future uses a local timer for the deadline, so network problems cannot delay it. Once it has resolved,
     /// [`is_valid`](Self::is_valid) returns `false` too. It resolves before the deadline if an extend or a renewal
-    /// finds that the key is gone.
+    /// finds that the key is gone or has another owner, or if the manager is closed. The future itself does not query
+    /// Redis.
     ///
     /// # Cancel safety
     ///
@@ -452,7 +456,8 @@ impl LockGuard {
         ticket
     }
 
-    /// Gives up the lock without releasing it. The lock is no longer renewed, and expires with its TTL.
+    /// Gives up the lock without releasing it. The lock is no longer renewed, and expires with its TTL. To release it
+    /// earlier, pass its key and owner token to [`LockManager::release`](crate::LockManager::release).
     ///
     /// If the lock has a caller-supplied [owner token](crate::LockRequest::owner) and the program is about to exit,
     /// call [`close`](crate::LockManager::close) first. It waits until the nodes have recorded that the lock is held,

@@ -104,10 +104,11 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost while `work` ran (`work` is then dropped at its current
-    /// await), or was found to be lost when `work` finished. [`Error::Config`] if `keep` is out
-    /// of range; nothing is sent in that case. The other errors are those of [`try_acquire`](Self::try_acquire), or of
-    /// [`acquire`](Self::acquire) if a `wait_timeout` is set, except that a held lock is not an error.
+    /// [`Error::Lost`] if the lock was lost while `work` ran (`work` is then dropped at its current await), or was
+    /// found to be lost when `work` finished. [`Error::Config`] if `keep` is out of range or the request is
+    /// [shared](Self::shared); nothing is sent in that case. The other errors are those of
+    /// [`try_acquire`](Self::try_acquire), or of [`acquire`](Self::acquire) if a `wait_timeout` is set, except that a
+    /// held lock is not an error.
     ///
     /// # Examples
     ///
@@ -120,7 +121,7 @@ impl LockRequest {
     /// match request.run_once(Duration::from_secs(86_400), async |_| "7".parse::<u32>()).await? {
     ///     Once::Ran(pages) => println!("{pages} pages"),
     ///     Once::Failed(error) => println!("failed, and may be tried again: {error}"),
-    ///     Once::Running { .. } | Once::Done { .. } => println!("not here"),
+    ///     Once::Running { .. } | Once::Done { .. } => println!("running or done elsewhere"),
     ///     _ => {}
     /// }
     /// # Ok(()) }
@@ -188,8 +189,10 @@ impl LockGuard {
     /// over the key, not even the one that marked it. Only the command `redlatch break` removes the mark early. A
     /// [`min_hold`](LockRequest::min_hold) no longer applies.
     ///
-    /// A key counts as done for as long as a majority of nodes has the mark. A node that loses its data loses the mark
-    /// too. If the lock is already lost, nothing is marked.
+    /// A key counts as done for as long as a majority of nodes has the mark. The mark is written only where the lock
+    /// was held, which after a contended acquire may be a bare majority. While one of those nodes is down, later
+    /// callers can get [`Error::Unavailable`] instead of the mark. A node that loses its data loses the mark too. If
+    /// the lock is already lost, nothing is marked.
     ///
     /// # Cancel safety
     ///

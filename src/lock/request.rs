@@ -118,17 +118,20 @@ impl LockRequest {
     /// Takes the lock as a *reader*, which holds it together with other readers. Any ordinary lock on the same key is a
     /// *writer*, and excludes all readers.
     ///
-    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it,
-    /// unless it is unfenced or otherwise [outside the order of waiters](crate::guide::using#fairness). So a task that takes the same shared lock twice can deadlock, as with tokio's `RwLock`.
+    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it.
+    /// A task that takes the same shared lock twice can therefore deadlock, as with tokio's `RwLock`. Readers do not
+    /// wait behind a writer that is unfenced or otherwise [outside the order of waiters](crate::guide::using#fairness),
+    /// and can starve it.
     ///
     /// A reader's [fencing token](LockGuard::fencing_token) is higher than that of every earlier writer, and lower than
     /// that of every later one. Among readers, tokens are neither unique nor ordered.
     ///
-    /// Every command rewrites the list of readers, so use this for up to a few hundred. Beyond about 1,600 readers, or
-    /// fewer with [holder](Self::holder) names, further ones are refused as if the lock were held.
+    /// Every command rewrites the list of readers, so use a shared lock for up to a few hundred readers. The list has
+    /// room for about 1,600, or fewer if they have [holder](Self::holder) names. Further readers are refused as if the
+    /// lock were held.
     ///
-    /// A shared lock cannot be combined with [`owner`](Self::owner), [`unfenced`](Self::unfenced) (the manager's
-    /// included), [`min_hold`](Self::min_hold), [`acquire_or_extend`](Self::acquire_or_extend) or
+    /// A shared lock cannot be combined with [`owner`](Self::owner), [`unfenced`](Self::unfenced) (on the request or on
+    /// the manager), [`min_hold`](Self::min_hold), [`acquire_or_extend`](Self::acquire_or_extend) or
     /// [`run_once`](Self::run_once). Such a request fails with [`Error::Config`].
     ///
     /// ```
@@ -151,9 +154,12 @@ impl LockRequest {
     /// Takes the lock. Waits while another owner holds it, without a limit unless [`wait_timeout`](Self::wait_timeout)
     /// or the [retry policy](Self::retry) sets one.
     ///
+    /// The lock expires after its [TTL](Self::ttl) unless you extend it or enable [`auto_renew`](Self::auto_renew), and
+    /// its loss does not interrupt your work. [`run`](Self::run) handles both.
+    ///
     /// Within one manager, waiters for a key are served in order of arrival. Between managers, the oldest waiter goes
-    /// first once it has waited for 100 ms, so a process that locks a key in a loop cannot starve the others. That is
-    /// best effort, and not a strict order.
+    /// first once it has waited for 100 ms, so a process that locks a key in a loop cannot starve the others. This
+    /// order is best effort, and does not apply to [unfenced](Self::unfenced) locks.
     ///
     /// # Cancel safety
     ///
@@ -184,7 +190,7 @@ impl LockRequest {
     }
 
     /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters. A
-    /// [reader](Self::shared) is refused if a writer has been waiting for 100 ms.
+    /// [reader](Self::shared) is also refused if a writer has been waiting for at least 100 ms.
     ///
     /// # Cancel safety
     ///
@@ -253,6 +259,13 @@ impl LockRequest {
 
     /// Takes the lock, renews it while `work` runs, and releases it.
     ///
+    /// `work` must be an async closure, such as `async |guard| { .. }` or `async |_| { .. }`. The form
+    /// `|guard| async { .. }` cannot borrow the guard. If `work` returns a `Result`, write `.await??` to propagate both
+    /// errors. If it uses `?`, name its error type, for example by ending it with `Ok::<_, AppError>(value)`.
+    ///
+    /// This method waits for the lock as [`acquire`](Self::acquire) does. To skip the work if the lock is held, call
+    /// `.wait_timeout(Duration::ZERO).run(..)`, and check the error with [`is_contended`](Error::is_contended).
+    ///
     /// `Ok` means that you held the lock until the work ended. Work that blocks its thread cannot be dropped when the
     /// lock is lost, and may prevent [auto-renewal](Self::auto_renew) from running, so use
     /// [`spawn_blocking`](tokio::task::spawn_blocking) for it. If such work outlasts the lock, its value is dropped and
@@ -279,6 +292,19 @@ impl LockRequest {
     /// let manager = LockManager::in_memory();
     /// let token = manager.lock("report").run(async |guard| guard.fencing_token()).await?;
     /// assert!(token.get() > 0);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// To run the work unless another owner holds the lock:
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::in_memory();
+    /// let _held = manager.lock("report").await?;
+    /// let result = manager.lock("report").wait_timeout(Duration::ZERO).run(async |_| 42).await;
+    /// assert!(result.unwrap_err().is_contended());
     /// # Ok(()) }
     /// ```
     #[doc(alias("using", "with_lock"))]

@@ -33,8 +33,8 @@ const STALE_TTL_DIVISOR: u32 = 20;
 /// finished by [`acquire`](Self::acquire), [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the
 /// same as `acquire`.
 ///
-/// The options are those of a [`LockRequest`] and apply to each key. [`wait_timeout`](Self::wait_timeout) limits the
-/// time for taking all of them.
+/// The options are those of a [`LockRequest`], except for [`shared`](LockRequest::shared), and apply to each key.
+/// [`wait_timeout`](Self::wait_timeout) limits the total time for taking all the locks.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -69,10 +69,10 @@ impl LockSetRequest {
 
     /// Takes all the locks. Waits while others hold some of them.
     ///
-    /// All keys are tried at once, so free keys take one round trip. If one is held, the request keeps only the keys
-    /// that sort before it, and locks the others one after the other in sorted order. Two `lock_all` requests therefore
-    /// cannot deadlock. To avoid a deadlock with single locks, acquire those in the same order, or do not hold them
-    /// while you wait for `lock_all`.
+    /// The request first tries all keys at once, so it usually takes one round trip if they are all free. If a key is
+    /// held or has waiters, the request keeps only the keys that sort before it, and locks the others one after the
+    /// other in sorted order. Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks,
+    /// acquire those in the same order, or do not hold them while you wait for `lock_all`.
     ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.

@@ -16,7 +16,9 @@ macro_rules! setters {
         /// The TTL is also the longest time that other clients wait if the holder crashes. Work that takes longer than
         /// the TTL needs [`auto_renew`](Self::auto_renew).
         ///
-        /// The TTL must be between 1 ms and 24 h, or acquiring fails with [`Error::Config`](crate::Error::Config).
+        /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift
+        /// allowance](crate::LockManagerBuilder::clock_drift), which by default is 1 % of the TTL plus 2 ms. Otherwise
+        /// acquiring fails with [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -65,13 +67,8 @@ macro_rules! setters {
         /// Sets the delays between attempts. Default: the manager's policy, which by default has delays of up to 300 ms
         /// and no limit on attempts.
         ///
-        /// If the policy does not limit the number of attempts, a waiter may retry earlier or later than these delays,
-        /// to reduce the load on Redis: where possible, it waits until the lock is released or expires. Behind the lock
-        /// of another library, whose release is not announced, it polls at these delays. A policy with
-        /// [`max_retries`](crate::Retry::max_retries) is followed exactly, except that a release wakes the waiter
-        /// early. So does an [outage](crate::LockManagerBuilder::outage_patience) that would end the request during a
-        /// delay: the retry is then made shortly before that. A `lock_all` request counts retries separately for each
-        /// key, and does not count its first try of all keys at once.
+        /// A waiter does not always follow these delays, and a limit on retries is not a limit on time: see
+        /// [`Retry`](crate::Retry). To limit the time, use [`wait_timeout`](crate::LockRequest::wait_timeout).
         ///
         /// ```
         /// # use std::time::Duration;
@@ -79,8 +76,8 @@ macro_rules! setters {
         /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
         /// let manager = LockManager::in_memory();
         /// let _held = manager.lock("report").await?;
-        /// let pause = Duration::from_millis(10);
-        /// let twice_more = Retry::jittered(pause, pause).max_retries(2);
+        /// let delay = Duration::from_millis(10);
+        /// let twice_more = Retry::jittered(delay, delay).max_retries(2);
         /// let error = manager.lock("report").retry(twice_more).acquire().await.unwrap_err();
         /// assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }));
         /// # Ok(()) }
@@ -125,10 +122,13 @@ macro_rules! setters {
         /// **The guard's [`fencing_token`](crate::LockGuard::fencing_token) is
         /// [`FencingToken::NONE`](crate::FencingToken::NONE), which is lower than every other token.** A resource that
         /// compares tokens therefore rejects it. A resource that does not compare tokens is unprotected if a paused
-        /// holder resumes after the lock has expired. All other guarantees still apply.
+        /// holder resumes after the lock has expired. The lock still excludes other holders while it is valid.
         ///
-        /// If this is combined with [`owner`](crate::LockRequest::owner), acquiring fails with
-        /// [`Error::Config`](crate::Error::Config).
+        /// Waiters for an unfenced lock are ordered only within one manager, so a process that locks the key in a loop
+        /// can starve other processes.
+        ///
+        /// If this is combined with [`owner`](crate::LockRequest::owner) or [`shared`](crate::LockRequest::shared),
+        /// acquiring fails with [`Error::Config`](crate::Error::Config).
         ///
         /// ```
         /// # use redlatch::{FencingToken, LockManager};
@@ -143,10 +143,15 @@ macro_rules! setters {
         }
     };
     (@auto_renew) => {
-        /// Renews the lock in the background, every third of its TTL, as long as the guard lives. Default: off.
+        /// Renews the lock in the background, every third of its TTL, as long as the guard lives or until you call
+        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off.
         ///
-        /// Renewals run on the runtime on which the manager was first used. **One** blocked worker of a multi-threaded
-        /// runtime can stop renewals, if that worker runs tokio's I/O driver or the manager's background task. So use
+        /// The lock can still be lost, for example in an outage. That is logged, but does not interrupt your work
+        /// unless the work runs in [`while_held`](crate::LockGuard::while_held).
+        ///
+        /// Renewals run on the manager's [background task](crate::LockManager#runtimes), normally on the runtime on
+        /// which the manager was first used. **One** blocked worker of a multi-threaded runtime can stop renewals, if
+        /// that worker runs tokio's I/O driver or the manager's background task. So use
         /// [`spawn_blocking`](tokio::task::spawn_blocking) for blocking work:
         ///
         /// ```
@@ -180,7 +185,7 @@ macro_rules! setters {
         /// early.
         ///
         /// The interval must be more than zero and less than the TTL, or acquiring fails with
-        /// [`Error::Config`](crate::Error::Config). A longer interval than four fifths of the TTL is shortened to four
+        /// [`Error::Config`](crate::Error::Config). An interval longer than four fifths of the TTL is shortened to four
         /// fifths, with a warning in the log, so that a late or retried renewal still completes in time. If you later
         /// extend the lock with a TTL that is too short for the interval, the lock is renewed every third of the new
         /// TTL.
@@ -261,7 +266,8 @@ macro_rules! setters {
         /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). If
         /// you release earlier, the key stays until the time is over, and no client can acquire it. Use this for a
         /// short job that several hosts start on the same schedule: a host whose clock is late still finds the key, and
-        /// does not run the job again. No release notice is published when the key expires; waiters retry on a timer.
+        /// does not run the job again. Waiters are notified of the release, so that they retry when the key expires.
+        /// Those with [`max_retries`](crate::Retry::max_retries) do not spend a retry on this notice.
         ///
         /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
         /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed

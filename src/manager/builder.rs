@@ -23,7 +23,7 @@ const MAX_NODES: usize = 100;
 /// use redlatch::{ClockDrift, LockManager, Retry};
 ///
 /// let manager = LockManager::single("redis://127.0.0.1:6379")
-///     .key_prefix("shop:")
+///     .key_prefix("lock:")
 ///     .ttl(Duration::from_secs(20))
 ///     .retry(Retry::jittered(Duration::from_millis(20), Duration::from_millis(50)))
 ///     .node_timeout(Duration::from_millis(200))
@@ -45,6 +45,10 @@ impl LockManagerBuilder {
     }
 
     /// Sets the prefix of every key in Redis, up to 512 bytes. Default: none.
+    ///
+    /// Without a prefix, the lock `invoice:42` is the Redis key `invoice:42`, so writing data to that key destroys the
+    /// lock. Set a prefix such as `"lock:"` if the database also holds other data. All clients that compete for a lock
+    /// must use the same prefix.
     #[doc(alias = "namespace")]
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.key_prefix = prefix.into();
@@ -54,7 +58,8 @@ impl LockManagerBuilder {
     /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds, or
     /// the [restart quarantine](Self::restart_quarantine) if that is shorter.
     ///
-    /// The TTL must be between 1 ms and 24 h, and longer than the clock drift allowance.
+    /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift allowance](Self::clock_drift). With the
+    /// default allowance, the shortest TTL is therefore just over 2 ms.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -71,14 +76,14 @@ impl LockManagerBuilder {
     }
 
     /// Sets the delays between attempts. A request can override them. Default: up to 300 ms, without a limit on
-    /// attempts.
+    /// attempts. [`Retry`] explains when a waiter follows these delays.
     ///
     /// ```
     /// # use redlatch::{LockManager, Node, Retry};
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::single(Node::in_memory()).retry(Retry::never()).build()?;
     /// let _held = manager.lock("report").await?;
-    /// assert!(manager.lock("report").await.unwrap_err().is_contended()); // at once
+    /// assert!(manager.lock("report").await.unwrap_err().is_contended()); // fails without waiting
     /// # Ok(()) }
     /// ```
     pub fn retry(mut self, retry: Retry) -> Self {
@@ -93,7 +98,7 @@ impl LockManagerBuilder {
     /// # use std::time::Duration;
     /// # use redlatch::{ClockDrift, LockManager, Node};
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
-    /// let drift = ClockDrift::new(0.05, Duration::from_millis(10)); // for clocks that are worse
+    /// let drift = ClockDrift::new(0.05, Duration::from_millis(10)); // for less accurate clocks
     /// let manager = LockManager::single(Node::in_memory()).clock_drift(drift).build()?;
     /// let guard = manager.lock("report").ttl(Duration::from_secs(10)).await?;
     /// assert!(guard.remaining() <= Duration::from_millis(9_490));
@@ -193,8 +198,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Runs the background work (renewals, releases, connections and release notices) on a dedicated thread.
-    /// Default: on the runtime on which the manager is first used.
+    /// Runs the background work (renewals, releases, connections and release notices) on a dedicated thread. By default
+    /// this work runs on the [runtimes of the manager's callers](LockManager#runtimes).
     ///
     /// Use this option in programs that block their runtime or only drive it now and then. Without the thread, one
     /// blocked worker can stop renewals (see [`auto_renew`](crate::LockRequest::auto_renew)), and outside `block_on` a
@@ -230,8 +235,9 @@ impl LockManagerBuilder {
 
     /// Sets how long a fencing counter outlives the last acquire, extend or renewal of its key. Default: 24 hours.
     ///
-    /// The retention must be between 1 minute and 30 days, and at least twice the lock's TTL. Each key that was locked
-    /// within this time takes about 130 bytes of each node's memory.
+    /// The retention must be between 1 minute and 30 days. If twice a lock's TTL is longer than the retention, its
+    /// counter is kept for that time instead. Each key that was locked within this time takes about 130 bytes of each
+    /// node's memory.
     ///
     /// A key without a counter gets its next fencing token from the client's clock. So tokens grow strictly unless the
     /// counter has expired *and* the clocks of the machines that lock the key differ by more than nine tenths of the

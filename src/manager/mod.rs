@@ -28,17 +28,17 @@ use crate::{
     types::{settings::Settings, ticket::LockTicket, token::OwnerToken},
 };
 
-/// Creates requests for locks on one Redis node or on a quorum of independent ones. Cheap to clone; clones share
-/// everything.
+/// Creates requests for locks on one Redis node or on a quorum of independent ones. It is cheap to clone, and all
+/// clones share the same connections and state.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
 /// use redlatch::{LockManager, Node};
 ///
 /// // When the process starts. With a server: LockManager::single("redis://127.0.0.1:6379").
-/// let manager = LockManager::single(Node::in_memory()).key_prefix("shop:").build()?;
+/// let manager = LockManager::single(Node::in_memory()).key_prefix("lock:").build()?;
 ///
-/// // Wherever something must not happen twice at a time.
+/// // Around work that must not run in two places at once.
 /// let guard = manager.lock("invoice:42").acquire().await?;
 /// println!("write with fencing token {}", guard.fencing_token());
 /// guard.release().await?;
@@ -55,7 +55,7 @@ use crate::{
 /// - [`quorum`](Self::quorum) uses several independent servers, and works as long as more than half of them answer.
 /// - [`in_memory`](Self::in_memory) needs no server. It is for tests.
 ///
-/// The guide helps to [choose](crate::guide::choosing).
+/// The guide helps you [choose](crate::guide::choosing).
 ///
 /// # Which lock
 ///
@@ -74,10 +74,13 @@ use crate::{
 ///
 /// # Runtimes
 ///
-/// Connections and the background task start on the runtime on which the manager is first used. If that runtime shuts
-/// down, they restart at the next use. A runtime that is alive but not driven stalls them, for example a current-thread
-/// runtime outside `block_on`. If you cannot avoid this, use a [dedicated
-/// runtime](LockManagerBuilder::dedicated_runtime).
+/// A background task renews locks and retries releases. It starts on the runtime on which the manager is first used, or
+/// on a dedicated thread if that first use is a blocking call. Each connection normally runs on the runtime of the call
+/// that opened it. If a runtime shuts down, this work continues on another runtime that uses the manager, or restarts
+/// at the next use.
+///
+/// A runtime that is alive but not driven stalls the tasks on it. This happens to a current-thread runtime outside
+/// `block_on`, for example. If you cannot avoid it, use a [dedicated runtime](LockManagerBuilder::dedicated_runtime).
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
@@ -121,8 +124,13 @@ impl LockManager {
         Self { engine: Arc::new(Engine::new(vec![Node::in_memory()], Settings::default())) }
     }
 
-    /// Starts a request for the lock on this key. A key has 1 to 512 bytes and any characters, but must not be the name
-    /// of another key's fencing counter (`{k}:fence`).
+    /// Starts a request for the lock on this key.
+    ///
+    /// The lock is stored in Redis under this key, after the manager's [prefix](LockManagerBuilder::key_prefix). **Do
+    /// not use the same Redis key for data: a write to it destroys the lock.**
+    ///
+    /// A key has 1 to 512 bytes and may contain any characters. It must not have the form `{k}:fence`, which is
+    /// reserved for fencing counters.
     ///
     /// Nothing is checked or sent until you await one of the request's methods.
     #[doc(alias("lease", "mutex"))]
@@ -216,7 +224,8 @@ impl LockManager {
     }
 
     /// Takes over the lock that a ticket from [`LockGuard::into_ticket`] describes, and extends it to the ticket's TTL.
-    /// The lock keeps its owner token and fencing token. To renew it, call [`LockGuard::start_renewal`].
+    /// The lock keeps its owner token and fencing token. It is not renewed unless you call
+    /// [`LockGuard::start_renewal`].
     ///
     /// # Cancel safety
     ///
@@ -245,13 +254,16 @@ impl LockManager {
         adopt::adopt_ticket(&self.engine, ticket).await.map(LockGuard::new)
     }
 
-    /// Releases the lock that `owner` holds on `key`, alone or as a reader, without its guard.
+    /// Releases a lock by its key and owner token, for a caller that does not have the guard. If `owner` is a reader of
+    /// a shared lock, only that reader is released.
     ///
-    /// This method reads the key and then releases what it has read, so it never deletes a lock that the same owner
-    /// acquires later. (That does not hold for another library that reuses a value, or if the Redis user may not read the
-    /// fencing counter.) A guard that still exists for the lock stays valid until its next extend or renewal, so use this
-    /// only once the holder has stopped its work. Unlike [`LockGuard::release`], it ignores `min_hold` and is not retried
-    /// in the background.
+    /// Use this method only once the holder has stopped its work. A guard that still exists for the lock continues to
+    /// report it as valid until its next extend or renewal, or until its deadline. Unlike [`LockGuard::release`], this
+    /// method ignores `min_hold` and is not retried in the background.
+    ///
+    /// The method first reads the lock and then releases exactly that lock, so it does not delete one that the same
+    /// owner acquires in between. It cannot distinguish the two if they belong to another library that reuses its
+    /// value, or if the Redis user may not read the fencing counter.
     ///
     /// # Cancel safety
     ///

@@ -16,6 +16,8 @@ impl From<Client> for Node {
     /// [`redlatch::redis`](crate::redis). `TCP_NODELAY` is turned on, and so is TCP keepalive unless the client has
     /// already configured it.
     ///
+    /// A redis-rs `ConnectionManager` cannot be used as a node. Pass the `Client` from which you created it.
+    ///
     /// ```
     /// use redlatch::{LockManager, redis::Client};
     ///

@@ -151,7 +151,8 @@ impl Node {
     /// Creates an in-memory node, which behaves like a server.
     ///
     /// Clones share one store, so managers that use clones of one node compete for the same locks. Expiry follows
-    /// tokio's clock, which a test can pause.
+    /// tokio's clock, which a test can pause. Pause the clock only if all nodes are in memory: a paused clock jumps
+    /// ahead while a task waits for a real server, so requests to that server time out.
     #[must_use]
     pub fn in_memory() -> Self {
         let store = Store::new();

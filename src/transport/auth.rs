@@ -220,7 +220,7 @@ fn pem_error(certificates: &TlsCertificates) -> RedisError {
 /// use std::time::Duration;
 /// use redlatch::Credentials;
 ///
-/// let of_the_day = Credentials::new("locks", "token").valid_for(Duration::from_secs(900));
+/// let credentials = Credentials::new("locks", "token").valid_for(Duration::from_secs(900));
 /// ```
 #[derive(Clone)]
 pub struct Credentials {

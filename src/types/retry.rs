@@ -15,13 +15,28 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// use std::time::Duration;
 /// use redlatch::Retry;
 ///
-/// let patient = Retry::jittered(Duration::from_millis(50), Duration::from_millis(100));
+/// let steady = Retry::jittered(Duration::from_millis(50), Duration::from_millis(100));
 /// let growing = Retry::exponential(Duration::from_millis(10), 2.0, Duration::from_secs(1))
 ///     .with_jitter(Duration::from_millis(5))
 ///     .max_retries(8);
-/// let chosen = Retry::from_fn(|n| Duration::from_millis(20) * n);
+/// let custom = Retry::from_fn(|n| Duration::from_millis(20) * n);
 /// let once = Retry::never();
 /// ```
+///
+/// # When the delays apply
+///
+/// Without a limit on retries, a waiter follows these delays only as a fallback: when it receives no release notices,
+/// or when the lock belongs to another library, which publishes none. Otherwise it sleeps until the lock is released or
+/// expires, and polls about every 2 seconds in case a notice was lost. It uses its own back-off during an outage, and
+/// while it competes with other processes for a lock that has just become free.
+///
+/// With `max_retries`, the waiter follows these delays, also during an outage. A delay ends early in these cases:
+///
+/// - The lock is released, or the holder's TTL ends. A holder that keeps renewing a short TTL therefore makes the
+///   waiter use up its retries sooner than the delays suggest.
+/// - A node reconnects during an outage.
+/// - The [outage timeout](crate::LockManagerBuilder::outage_patience) would end the request during the delay. The retry
+///   is then made shortly before that.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,
@@ -59,9 +74,9 @@ impl Retry {
     /// ```
     /// # use std::time::Duration;
     /// # use redlatch::Retry;
-    /// let (first, most) = (Duration::from_millis(10), Duration::from_secs(1));
-    /// let retry = Retry::exponential(first, 2.0, most); // 10, 20, 40 .. 640 ms, then 1 s each
-    /// let spread = retry.with_jitter(Duration::from_millis(50)); // not all clients at once
+    /// let (base, max_delay) = (Duration::from_millis(10), Duration::from_secs(1));
+    /// let retry = Retry::exponential(base, 2.0, max_delay); // 10, 20, 40 .. 640 ms, then 1 s each
+    /// let spread = retry.with_jitter(Duration::from_millis(50)); // so that clients do not retry together
     /// ```
     #[must_use]
     pub const fn exponential(base: Duration, factor: f64, max_delay: Duration) -> Self {
@@ -81,7 +96,8 @@ impl Retry {
         Self::unlimited(Delays::Custom(Arc::new(delay)), Duration::ZERO)
     }
 
-    /// Creates a policy of one attempt and no retry.
+    /// Creates a policy of one attempt and no retry. The attempt is made at once, without queueing behind other
+    /// waiters.
     #[must_use]
     pub const fn never() -> Self {
         Self::jittered(Duration::ZERO, Duration::ZERO).max_retries(0)
@@ -96,6 +112,13 @@ impl Retry {
 
     /// Allows at most `n` retries after the first attempt. Default: no limit. See
     /// [`LockRequest::retry`](crate::LockRequest::retry) for an example.
+    ///
+    /// **This does not limit how long an acquire takes.** A request first waits behind this manager's earlier waiters
+    /// for the same key, and that wait uses no retries. To limit the time, set a
+    /// [`wait_timeout`](crate::LockRequest::wait_timeout).
+    ///
+    /// A [`lock_all`](crate::LockManager::lock_all) request counts retries separately for each key. Its initial attempt
+    /// on all keys at once does not count.
     #[must_use]
     pub const fn max_retries(mut self, n: u32) -> Self {
         self.max_retries = Some(n);

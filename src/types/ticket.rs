@@ -30,7 +30,7 @@ pub struct LockTicket {
     pub(crate) fencing_token: FencingToken,
     pub(crate) ttl: Duration,
     /// Identifies which of the owner's locks this is. `None` in tickets from [`LockTicket::new`], and in tickets that
-    /// were serialized before this field was added (commit b898d96).
+    /// were serialized before this field was added.
     #[cfg_attr(feature = "serde", serde(default, deserialize_with = "attempt_if_any"))]
     pub(crate) attempt: Option<AttemptId>,
 }
@@ -38,8 +38,8 @@ pub struct LockTicket {
 impl LockTicket {
     /// Rebuilds a ticket from its parts. `key` does not include the manager's prefix.
     ///
-    /// Nothing is checked until the ticket is adopted with [`LockManager::adopt`](crate::LockManager::adopt). For a
-    /// rebuilt ticket that takes one more round trip, to find out which of the owner's locks the ticket refers to.
+    /// Nothing is checked until the ticket is adopted with [`LockManager::adopt`](crate::LockManager::adopt). Adopting
+    /// a rebuilt ticket takes one more round trip, which finds out which of the owner's locks the ticket refers to.
     #[must_use]
     pub fn new(
         key: impl Into<String>,

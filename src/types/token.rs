@@ -30,8 +30,11 @@ const MAX_NAME_BYTES: usize = 128;
 ///
 /// Pass the token to the resource that the lock protects, and have the resource reject any token lower than the highest
 /// one it has seen. A holder that has lost the lock without noticing then cannot overwrite its successor's work
-/// (Kleppmann, "How to do distributed locking", 2016). The readers of a shared lock need
-/// [a different check](crate::guide::correctness#tokens-of-readers).
+/// (Kleppmann, "How to do distributed locking", 2016). The readers of a shared lock need [a different
+/// check](crate::guide::correctness#tokens-of-readers).
+///
+/// Tokens have 16 decimal digits, so store them in a 64-bit integer or a string. In a Redis script, Lua's `tostring`
+/// and `cjson` round numbers of that size.
 ///
 /// ```
 /// use redlatch::FencingToken;
@@ -106,9 +109,9 @@ impl fmt::Display for FencingToken {
 
 /// The value stored under a lock's key, which proves ownership.
 ///
-/// Every acquire generates a fresh random token unless the request supplies one. Anyone who knows the token can release
-/// the lock, so `Debug` and `Display` show only its first 8 characters, preceded by the
-/// [holder name](crate::LockRequest::holder) if there is one.
+/// Every acquire generates a fresh random token unless the request supplies one. Anyone who knows the token can
+/// [release](crate::LockManager::release) the lock, so `Debug` and `Display` show only its first 8 characters, preceded
+/// by the [holder name](crate::LockRequest::holder) if there is one.
 ///
 /// ```
 /// use redlatch::OwnerToken;
@@ -201,9 +204,9 @@ impl OwnerToken {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the token is empty, longer than 256 bytes, or begins with U+0001, which is reserved for
-    /// keys that stay in place after their release (for `min_hold`, or to mark their work as done). Also if it
-    /// begins with `readers ` and U+0001, which starts the value of a shared lock.
+    /// [`Error::Config`] if the token is empty, longer than 256 bytes, or has a reserved prefix. The prefix U+0001
+    /// marks a key that stays in place after its release (for `min_hold`, or because its work is done). The prefix
+    /// `readers ` followed by U+0001 marks a shared lock.
     pub fn new(token: impl Into<String>) -> Result<Self> {
         let token = token.into();
         if !(1..=256).contains(&token.len()) {
