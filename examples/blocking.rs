@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     log.print("holder", "has the lock for 600 ms");
 
     for step in 1..=3 {
-        thread::sleep(Duration::from_millis(600)); // a computation, a blocking driver, a child process
+        thread::sleep(Duration::from_millis(600)); // stands in for blocking work
         if !guard.is_valid() {
             log.print("holder", "stops: the lock is lost");
             return Ok(());
@@ -35,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     drop(guard); // released in the background
-    let unreleased = manager.blocking_close(); // waits for that
+    let unreleased = manager.blocking_close(); // waits for that release
     log.print("holder", format!("is done, locks left unreleased: {unreleased}"));
     Ok(())
 }

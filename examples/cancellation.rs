@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let manager = manager(nodes)?;
     let key = format!("cancellation:{}", std::process::id());
 
-    // Not renewed, so it is lost while the workers are busy.
+    // The lock is not renewed, so it is lost while the workers are busy.
     let guard = manager.lock(key).ttl(Duration::from_millis(300)).acquire().await?;
     let token = cancelled_with(log, &guard);
     let workers: Vec<_> = (0..3).map(|_| tokio::spawn(work(token.child_token()))).collect();
@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// A token that is cancelled when the lock is lost or its guard is dropped.
+/// Returns a token that is cancelled when the lock is lost or its guard is dropped.
 fn cancelled_with(log: Log, guard: &LockGuard) -> CancellationToken {
     let (token, loss) = (CancellationToken::new(), guard.loss());
     let cancels = token.clone();

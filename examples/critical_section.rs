@@ -1,4 +1,4 @@
-//! Work that ends with its lock: `run` renews the lock while it works, and `while_held` stops the work at a loss.
+//! Ties work to a lock: `run` renews the lock while the work runs, and `while_held` stops the work if the lock is lost.
 //!
 //! ```text
 //! cargo run --example critical_section
@@ -23,7 +23,7 @@ async fn main() -> Result<()> {
     let manager = manager(nodes)?;
     let key = format!("critical_section:{}", std::process::id());
 
-    // Acquire, renew, work, release, in one call. The work may take longer than the TTL.
+    // `run` acquires, renews and releases the lock, so the work may take longer than the TTL.
     let pages = manager
         .lock(&key)
         .ttl(TTL)
@@ -37,10 +37,13 @@ async fn main() -> Result<()> {
 
     // Without renewal, the work is stopped when the lock expires.
     let guard = manager.lock(&key).ttl(TTL).acquire().await?;
-    log.print("while_held", format!("works under a lock that ends in {:.0?}", guard.remaining()));
+    log.print(
+        "while_held",
+        format!("works under a lock that expires in {:.0?}", guard.remaining()),
+    );
     match guard.while_held(print_pages(log)).await {
         Err(Error::Lost { reason, .. }) => log.print("while_held", format!("stopped: {reason}")),
-        other => log.print("while_held", format!("did not expect this: {other:?}")),
+        other => log.print("while_held", format!("unexpected result: {other:?}")),
     }
     // Dropping the guard deletes the key, which Redis keeps a little longer than the guard is valid.
     drop(guard);
@@ -48,7 +51,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Prints a page every 100 ms; too slow for its lock.
+/// Prints a page every 100 ms, which is too slow to finish before the lock expires.
 async fn print_pages(log: Log) {
     let _log_on_drop = LogOnDrop(log);
     for page in 1..=42 {

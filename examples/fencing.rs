@@ -1,4 +1,4 @@
-//! Fencing: a resource refuses the late write of a holder that slept past the end of its lock.
+//! Fencing: a resource refuses the late write of a holder that was paused until after its lock expired.
 //!
 //! No lock with a TTL can stop a paused process from writing late. The resource can, if it remembers the
 //! highest fencing token that it has seen (Kleppmann, "How to do distributed locking", 2016).
@@ -20,7 +20,7 @@ use tokio::time::sleep;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A paused holder meets a fenced file", &nodes);
+    let log = Log::start("A fenced file rejects the write of a paused holder", &nodes);
     let manager = manager(nodes)?;
     let key = format!("fencing:{}", std::process::id());
     let dir = tempfile::tempdir()?;
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     file.write(first.fencing_token(), "draft by holder 1")?;
     log.print(
         "holder 1",
-        "writes its draft, and falls asleep: a long garbage collection, a closed laptop",
+        "writes its draft, and is then paused, for example by a long garbage collection",
     );
 
     let second = manager.lock(&key).acquire().await?;
@@ -46,10 +46,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     log.print("holder 2", "writes its report");
 
     sleep(Duration::from_millis(300)).await;
-    log.print("holder 1", "wakes up, believes that it still has the lock, and writes");
+    log.print("holder 1", "resumes and writes, although its lock has expired");
     match file.write(first.fencing_token(), "report by holder 1") {
         Err(error) => log.print("file", format!("refuses holder 1: {error}")),
-        Ok(()) => return Err("the file took a stale write".into()),
+        Ok(()) => return Err("the file accepted a stale write".into()),
     }
     log.print("file", format!("still holds: {:?}", file.read()?.1));
 
@@ -72,7 +72,9 @@ impl FencedFile {
     fn write(&mut self, token: FencingToken, text: &str) -> io::Result<()> {
         let highest = self.read()?.0;
         if token < highest {
-            return Err(io::Error::other(format!("token {token} is stale: {highest} has written")));
+            return Err(io::Error::other(format!(
+                "token {token} is stale: the highest is {highest}"
+            )));
         }
         let next = self.path.with_extension("next");
         fs::write(&next, format!("{token}\n{text}"))?;

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A paused holder meets a fenced object", &nodes);
+    let log = Log::start("A fenced object rejects the write of a paused holder", &nodes);
     let manager = manager(nodes)?;
     let key = format!("fencing_objects:{}", std::process::id());
     let mut bucket = Bucket::default();
@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     bucket.put(condition, old, "draft by holder 1")?;
     log.print("holder 1", "writes its draft");
     let stale = bucket.compare(old)?;
-    log.print("holder 1", "checks its token for the next write, and falls asleep before it writes");
+    log.print("holder 1", "checks its token for the next write, and is paused before it writes");
 
     let second = manager.lock(&key).acquire().await?;
     let condition = bucket.compare(second.fencing_token())?;
@@ -47,7 +47,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     sleep(Duration::from_millis(200)).await;
     match bucket.put(stale, old, "report by holder 1") {
         Err(error) => log.print("bucket", format!("refuses holder 1: {error}")),
-        Ok(()) => return Err("the bucket took a stale write".into()),
+        Ok(()) => return Err("the bucket accepted a stale write".into()),
     }
     match bucket.compare(old) {
         Err(error) => log.print("holder 1", format!("checks again: {error}")),
@@ -77,12 +77,12 @@ enum Condition {
 }
 
 impl Bucket {
-    /// The condition under which the holder of this token may write. Fails if a later holder has written.
+    /// Returns the condition under which the holder of this token may write. Fails if a later holder has written.
     fn compare(&self, token: FencingToken) -> Result<Condition, Box<dyn Error>> {
         let Some((content, etag)) = self.get("report") else { return Ok(Condition::Absent) };
         let highest: u64 = content.lines().next().unwrap_or_default().parse()?;
         if token.get() < highest {
-            return Err(format!("token {token} is stale: {highest} has written").into());
+            return Err(format!("token {token} is stale: the highest is {highest}").into());
         }
         Ok(Condition::Unchanged(etag))
     }

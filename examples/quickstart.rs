@@ -1,4 +1,4 @@
-//! Alice and Bob want the same lock. It is renewed while Alice works, and Bob waits for it.
+//! Alice and Bob compete for the same lock. It is renewed while Alice works, and Bob waits for it.
 //!
 //! ```text
 //! cargo run --example quickstart
@@ -57,7 +57,7 @@ async fn bob(manager: &LockManager, key: &str, log: Log) -> Result<FencingToken>
     sleep(Duration::from_millis(200)).await;
     match manager.lock(key).try_acquire().await {
         Err(Error::AlreadyHeld { .. }) => log.print("Bob", "finds the lock held, and waits for it"),
-        other => log.print("Bob", format!("did not expect this: {other:?}")),
+        other => log.print("Bob", format!("unexpected result: {other:?}")),
     }
     let guard = manager.lock(key).acquire().await?;
     let token = guard.fencing_token();

@@ -25,7 +25,7 @@ async fn main() -> Result<()> {
     // Simulates the loss of a minority: nothing listens at these ports.
     let minority = (nodes.len() - 1) / 2;
     if minority == 0 {
-        log.print("manager", "so few nodes tolerate no loss");
+        log.print("manager", "fewer than three nodes cannot tolerate a failure");
         return Ok(());
     }
     for (node, port) in nodes.iter_mut().zip(1..).take(minority) {
@@ -56,7 +56,7 @@ async fn lock(manager: LockManager, key: &str, log: Log) -> Result<()> {
         };
         log.print("inspect", format!("{:<16} {state}", vote.node()));
     }
-    log.print("inspect", format!("majority: held: {}", status.is_held()));
+    log.print("inspect", format!("held on a majority: {}", status.is_held()));
 
     guard.release().await?;
     let is_held = manager.inspect(key).await?.is_held();
@@ -65,7 +65,7 @@ async fn lock(manager: LockManager, key: &str, log: Log) -> Result<()> {
     Ok(())
 }
 
-/// The server's or the system's message; the error itself only names the node.
+/// Returns the message from the server or the operating system. The error itself only names the node.
 fn cause(error: &NodeError) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }

@@ -36,7 +36,7 @@ async fn main() -> Result<()> {
         () = sleep(Duration::from_millis(2500)) => log.print("holder", "is done after twice the TTL"),
     }
 
-    // Release ends the renewal first: no renewal can bring the key back.
+    // `release` stops the renewal first, so no renewal can restore the key.
     guard.release().await?;
     log.print("holder", "released the lock");
     sleep(Duration::from_millis(600)).await;
@@ -57,7 +57,7 @@ fn log_event(log: Log, event: &RenewalEvent) {
             log.print("watchdog", format!("renewed, valid for {left:.2?}"));
         }
         RenewalEvent::Failed { error, remaining, .. } => {
-            log.print("watchdog", format!("failed, tries again for {remaining:.0?}: {error}"));
+            log.print("watchdog", format!("failed, retries for {remaining:.0?}: {error}"));
         }
         RenewalEvent::Lost { reason, .. } => log.print("watchdog", format!("lost: {reason}")),
         event => log.print("watchdog", format!("{event:?}")),

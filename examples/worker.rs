@@ -18,7 +18,7 @@ use tokio::time::sleep;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A worker that outlives the borrow of its guard", &nodes);
+    let log = Log::start("A worker task that stops when the lock is released", &nodes);
     let manager = manager(nodes)?;
     let key = format!("worker:{}", std::process::id());
 

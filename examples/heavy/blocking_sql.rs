@@ -1,4 +1,5 @@
-//! A batch job with a synchronous database driver. Its transaction first passes a fence, which refuses a late holder.
+//! A batch job with a synchronous database driver. Its transaction first checks the fencing token, so a holder whose
+//! lock has passed to another one changes nothing.
 //!
 //! ```text
 //! cargo run --example blocking_sql
@@ -30,12 +31,12 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     db.execute("INSERT INTO sales VALUES (7)", [])?;
     let archived = archive(&mut db, FencingToken::new(1))?;
-    log.print("late job", format!("wakes up with an old token, and has archived {archived:?}"));
+    log.print("late job", format!("resumes with an old token, and has archived {archived:?}"));
     manager.blocking_close();
     Ok(())
 }
 
-/// Returns the number of archived rows, or `None` if a later holder has already passed the fence.
+/// Returns the number of archived rows, or `None` if a later holder has already stored its token.
 fn archive(db: &mut Connection, token: FencingToken) -> rusqlite::Result<Option<usize>> {
     let work = db.transaction()?;
     if work.execute(PASS, params![token.as_i64()])? == 0 {

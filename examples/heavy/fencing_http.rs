@@ -31,7 +31,7 @@ use tower::ServiceExt;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A paused holder meets a fenced service", &nodes);
+    let log = Log::start("A fenced service rejects the write of a paused holder", &nodes);
     let manager = manager(nodes)?;
     let key = format!("fencing_http:{}", std::process::id());
     let service = Router::new()
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let first = manager.lock(&key).ttl(Duration::from_millis(500)).acquire().await?;
     let status = send(&service, Some(first.fencing_token())).await?;
-    log.print("holder 1", format!("PUT /report: {status}, and falls asleep"));
+    log.print("holder 1", format!("PUT /report: {status}, and is then paused"));
 
     let second = manager.lock(&key).acquire().await?;
     let status = send(&service, Some(second.fencing_token())).await?;
@@ -50,9 +50,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let late = send(&service, Some(first.fencing_token())).await?;
     log.print("holder 1", format!("wakes up, PUT /report: {late}"));
     let bare = send(&service, None).await?;
-    log.print("stranger", format!("without a token, PUT /report: {bare}"));
+    log.print("client", format!("without a token, PUT /report: {bare}"));
     if late.is_success() || bare.is_success() {
-        return Err("the service took a stale write".into());
+        return Err("the service accepted a stale write".into());
     }
 
     drop(first);

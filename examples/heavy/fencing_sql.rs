@@ -21,14 +21,14 @@ use tokio::time::sleep;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A paused holder meets a fenced table", &nodes);
+    let log = Log::start("A fenced table rejects the write of a paused holder", &nodes);
     let manager = manager(nodes)?;
     let key = format!("fencing_sql:{}", std::process::id());
     let reports = Reports::open()?;
 
     let first = manager.lock(&key).ttl(Duration::from_millis(500)).acquire().await?;
     let rows = reports.save(first.fencing_token(), "draft by holder 1")?;
-    log.print("holder 1", format!("writes its draft: {rows} row, and falls asleep"));
+    log.print("holder 1", format!("writes its draft: {rows} row, and is then paused"));
 
     let second = manager.lock(&key).acquire().await?;
     let rows = reports.save(second.fencing_token(), "report by holder 2")?;
@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         format!("wakes up and writes: {rows} rows, so a later holder has written"),
     );
     if rows > 0 {
-        return Err("the table took a stale write".into());
+        return Err("the table accepted a stale write".into());
     }
     log.print("table", format!("still holds: {:?}", reports.body()?));
 

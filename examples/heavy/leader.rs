@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let rows = plan.write(old, "by replica 1, late")?;
     log.print("replica 1", format!("has a late write of term {old} arrive: {rows} rows"));
     if rows > 0 {
-        return Err("the table took a write of a former leader".into());
+        return Err("the table accepted a write of a former leader".into());
     }
     log.print("table", format!("still holds the plan {:?}", plan.body()?));
     for manager in managers {

@@ -5,7 +5,8 @@ use std::{env, fmt::Display};
 use redlatch::{LockManager, Node, Result};
 use tokio::time::Instant;
 
-/// Returns the servers in `REDLATCH_NODES`, or `in_memory` in-memory nodes if that is not set.
+/// Returns the servers in `REDLATCH_NODES`, or as many in-memory nodes as `in_memory` specifies if that variable is not
+/// set.
 pub(crate) fn nodes(in_memory: usize) -> Result<Vec<Node>> {
     match env::var("REDLATCH_NODES") {
         Ok(urls) if !urls.is_empty() => Node::list(&urls),
@@ -13,7 +14,7 @@ pub(crate) fn nodes(in_memory: usize) -> Result<Vec<Node>> {
     }
 }
 
-/// A manager over one node, or over a quorum of several.
+/// Creates a manager for one node, or for a quorum of several.
 pub(crate) fn manager(mut nodes: Vec<Node>) -> Result<LockManager> {
     match nodes.len() {
         1 => LockManager::single(nodes.remove(0)).build(),

@@ -65,7 +65,7 @@ async fn report(tick: Tick, replica: Data<Replica>) -> Result<(), BoxDynError> {
         }
         Once::Failed(error) => Err(error),
         _ => {
-            replica.log.print(replica.name, "leaves it to the other");
+            replica.log.print(replica.name, "skips the report: the other replica makes it");
             Ok(())
         }
     }

@@ -73,8 +73,8 @@ fn describe(outcome: &Result<Once<u64, String>>) -> String {
         Ok(Once::Ran(period)) => format!("has made report {period}"),
         // The key is free again, so another replica may try.
         Ok(Once::Failed(error)) => format!("has failed: {error}"),
-        Ok(_) => "leaves it to the other".to_owned(),
+        Ok(_) => "skips the report: the other replica makes it".to_owned(),
         // The report may not have been made at all. A real service would raise an alert here.
-        Err(error) => format!("has no lock: {error}"),
+        Err(error) => format!("lock error: {error}"),
     }
 }

@@ -31,7 +31,7 @@ use tokio::{
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A service that locks", &nodes);
+    let log = Log::start("A service that locks each payment", &nodes);
     let manager = manager(nodes)?;
     let service =
         Router::new().route("/orders/{id}/payment", post(pay)).with_state(manager.clone());
@@ -70,7 +70,7 @@ fn error_response(error: &redlatch::Error) -> Response {
         return (StatusCode::CONFLICT, [(RETRY_AFTER, "1")], "this order is being paid")
             .into_response();
     }
-    println!("no lock: {error}");
+    println!("lock error: {error}");
     if error.is_unavailable() {
         return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "try again later")
             .into_response();
@@ -79,7 +79,7 @@ fn error_response(error: &redlatch::Error) -> Response {
         redlatch::Error::Config { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    (status, "the payment may be incomplete: look at the order first").into_response()
+    (status, "the payment may be incomplete: check the order before retrying").into_response()
 }
 
 /// Stands in for the database and the payment provider. The recipe "A payment" has the SQL statements.
