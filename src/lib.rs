@@ -44,7 +44,7 @@
 //! |---|---|
 //! | [Using locks](guide::using) | to acquire, renew, wait for and release locks |
 //! | [Recipes](guide::recipes) | for cron jobs, leader election, worker pools, payments |
-//! | [Choosing](guide::choosing), [when not to use it](guide::when_not) | before you decide on a TTL, or on one server or several |
+//! | [Choosing](guide::choosing) | before you decide on a lock, its TTL, and one server or several |
 //! | [Correctness](guide::correctness), [promises](guide::promises) | before you protect something that two writers would corrupt |
 //! | [Configuration](guide::configuration) | for URLs, Cluster, Sentinel and every setting |
 //! | [Operations](guide::operations) | before you go live, before an upgrade, and when a server is lost |
@@ -53,7 +53,6 @@
 //! | [Moving](guide::moving) | if you come from rslock, redsync, redlock or Redisson |
 //! | [How it works](guide::how_it_works) | to know what happens between an acquire and a release |
 //! | [The command](guide::cli) | to run cron jobs, deployments and services under a lock from a shell |
-//! | [FAQ](guide::faq) | for short answers |
 //!
 //! # The main types
 //!
