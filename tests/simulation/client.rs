@@ -173,7 +173,7 @@ impl Worker {
             1 => Method::AcquireOrExtend,
             2 => Method::Run,
             3..=8 if sim.plan.kind.uses_run_once() => Method::RunOnce,
-            3..=6 if sim.plan.kind.shares_owner() => Method::AcquireOrExtend,
+            3..=6 if sim.plan.kind.has_common_owner() => Method::AcquireOrExtend,
             _ => *rng.pick(&methods),
         }
     }
@@ -190,7 +190,7 @@ impl Worker {
             request = request.min_hold(rng.millis(0..600));
         }
         let wants_owner = matches!(method, Method::AcquireOrExtend) || rng.chance(10);
-        let wants_owner = wants_owner || sim.plan.kind.shares_owner() && rng.chance(60);
+        let wants_owner = wants_owner || sim.plan.kind.has_common_owner() && rng.chance(60);
         let has_explicit_owner = wants_owner && sim.plan.explicit_owners;
         if has_explicit_owner {
             request = request.owner(self.owner());
@@ -292,10 +292,10 @@ impl Worker {
 
     /// This worker's explicit owner token.
     fn owner(&self) -> OwnerToken {
-        if self.sim.plan.kind.shares_owner() {
+        if self.sim.plan.kind.has_common_owner() {
             return OwnerToken::new("chosen-by-all").expect("valid owner token");
         }
-        // Each pair of workers in a process shares a token.
+        // Each pair of workers in a process has the same token.
         let name = format!("chosen-{}.{}", self.client().process.name, self.number / 2);
         OwnerToken::new(name).expect("valid owner token")
     }

@@ -97,8 +97,8 @@ fn fencing_holds_when_node_clocks_jump() {
 }
 
 #[test]
-fn attempts_of_shared_owner_do_not_interfere_under_faults() {
-    simulate(Kind::Sharing);
+fn attempts_of_common_owner_do_not_interfere_under_faults() {
+    simulate(Kind::Joining);
 }
 
 #[test]
@@ -119,11 +119,11 @@ fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
 #[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
-        Amnesia, Busy, Calm, Drift, Elections, Jumps, Leases, Leftovers, Once, Restarts, Sharing,
+        Amnesia, Busy, Calm, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once, Restarts,
         Slots,
     };
     let faulty =
-        [Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Sharing, Slots, Once, Elections];
+        [Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Slots, Once, Elections];
     for kind in [Calm, Busy].into_iter().chain(faulty) {
         for seed in 0..8 {
             let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));

@@ -51,7 +51,7 @@ pub(super) struct State {
     released: BTreeSet<(String, u64, String)>,
     /// When the release of an owner's lock began.
     release_started: BTreeMap<String, Instant>,
-    /// Locks that one of their guards has started to release, which ends them for all guards that share them.
+    /// Locks that one of their guards has started to release, which ends them for all of their guards.
     releasing: Vec<Lock>,
     /// Locks whose `release` has returned `Ok`.
     confirmed_releases: Vec<Lock>,
@@ -71,7 +71,7 @@ pub(super) struct State {
 /// An owner token and an attempt ID.
 type Attempt = (String, AttemptId);
 
-/// Identifies a lock. Several guards may share one.
+/// Identifies a lock. It has several guards if some have joined it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lock {
     key: String,
@@ -102,7 +102,7 @@ struct Acquisition {
     token: u64,
     at: Instant,
     /// Whether the guard may have joined or adopted another guard's lock.
-    is_shared: bool,
+    may_have_joined: bool,
 }
 
 impl Oracle {
@@ -212,14 +212,14 @@ impl Oracle {
         });
     }
 
-    /// Records a new guard and checks its fencing token. `started` is the start of the request. `is_shared` is set if
+    /// Records a new guard and checks its fencing token. `started` is the start of the request. `may_have_joined` is set if
     /// the guard may have joined or adopted another guard's lock.
     pub(super) fn acquired(
         &self,
         process: &Arc<Process>,
         guard: &LockGuard,
         started: Instant,
-        is_shared: bool,
+        may_have_joined: bool,
     ) {
         let (now, new_lock) = (now(), Lock::from_guard(guard));
         let Lock { key, attempt, token } = new_lock.clone();
@@ -242,7 +242,7 @@ impl Oracle {
         lock(&self.state).guards.push(held);
         self.check_exclusion();
         self.check_not_done(&key, started);
-        let acquisition = Acquisition { attempt, token, at: now, is_shared };
+        let acquisition = Acquisition { attempt, token, at: now, may_have_joined };
         if is_unfenced {
             lock(&self.state).acquired.entry(key).or_default().push(acquisition);
         } else {
@@ -258,14 +258,14 @@ impl Oracle {
         acquisition: Acquisition,
         started: Instant,
     ) {
-        let (attempt, token, is_shared) =
-            (acquisition.attempt.clone(), acquisition.token, acquisition.is_shared);
+        let (attempt, token, may_have_joined) =
+            (acquisition.attempt.clone(), acquisition.token, acquisition.may_have_joined);
         let mut state = lock(&self.state);
         let acquired = state.acquired.entry(key.to_owned()).or_default();
         let is_same = |other: &&Acquisition| other.attempt == attempt && other.token == token;
         let is_known = acquired.iter().any(|other| is_same(&other));
         // A guard that joined the lock may be recorded before the guard that originally acquired it.
-        let already_issued = acquired.iter().any(|other| is_same(&other) && !other.is_shared);
+        let already_issued = acquired.iter().any(|other| is_same(&other) && !other.may_have_joined);
         let others = acquired.iter().filter(|other| !is_same(other));
         // Every earlier holder must have a lower token. Some kinds of fault limit which holders count as earlier.
         let before: Vec<u64> = others
@@ -294,7 +294,7 @@ impl Oracle {
             && acquired.iter().any(|other| other.attempt == attempt && other.token != token);
         acquired.push(acquisition);
         drop(state);
-        self.check(!already_issued || is_shared, || {
+        self.check(!already_issued || may_have_joined, || {
             format!("{key}: token {} issued twice", short_token(token))
         });
         self.check(!is_duplicate, || {
@@ -331,13 +331,13 @@ impl Oracle {
             }
         }
         let conflict = valid.iter().enumerate().find_map(|(index, current)| {
-            // Several guards may be valid for a key only if they share the same lock.
+            // Several guards may be valid for a key only if they belong to the same lock.
             let mut others = valid[..index].iter().filter(|other| other.key == current.key);
             let other = others.find(|other| *other != current)?;
             let (key, tokens) = (&current.key, [current.token, other.token].map(short_token));
             Some(format!("{key}: tokens {} and {} are valid at once", tokens[0], tokens[1]))
         });
-        // Guards that share a lock count as one permit.
+        // The guards of one lock count as one permit.
         let is_first = |(index, lock): &(usize, &&Lock)| !valid[..*index].contains(*lock);
         let taken = valid.iter().enumerate().filter(is_first).count();
         let permits = self.plan.keys.len();
@@ -361,7 +361,7 @@ impl Oracle {
         }
     }
 
-    /// Records that a guard was dropped, which ends its lock for all guards that share it.
+    /// Records that a guard was dropped, which ends its lock for all of its guards.
     pub(super) fn on_guard_gone(&self, held: Lock) {
         lock(&self.state).releasing.push(held);
     }

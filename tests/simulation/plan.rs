@@ -34,8 +34,8 @@ pub(super) enum Kind {
     Drift,
     /// Like `Leases`, and the nodes' wall clocks, which control key expiry, jump forwards and backwards.
     Jumps,
-    /// Like `Leases`, and most locks use one owner token that all processes share.
-    Sharing,
+    /// Like `Leases`, and most locks use the same owner token in all processes, so guards join each other.
+    Joining,
     /// Like `Leases`, and the keys are the slots of a semaphore. Most requests accept any slot.
     Slots,
     /// Like `Leases`, and most requests use `run_once`.
@@ -98,9 +98,9 @@ impl Kind {
         matches!(self, Self::Once)
     }
 
-    /// Whether one owner is shared by all processes.
-    pub(super) const fn shares_owner(self) -> bool {
-        matches!(self, Self::Sharing)
+    /// Whether all processes use the same owner token.
+    pub(super) const fn has_common_owner(self) -> bool {
+        matches!(self, Self::Joining)
     }
 
     /// How long a restarted node must not vote.
@@ -111,14 +111,14 @@ impl Kind {
 
 impl Plan {
     pub(super) fn new(kind: Kind, rng: &SimRng) -> Self {
-        let explicit_owners = rng.chance(40) || kind.shares_owner();
+        let explicit_owners = rng.chance(40) || kind.has_common_owner();
         let short_retention = kind.is_durable() && kind.has_steady_clocks() && rng.chance(25);
         let retention = rng.millis(if short_retention { 2_000..4_000 } else { ONE_DAY_MS });
         Self {
             kind,
             nodes: *rng.pick(&[1, 3, 3, 3, 4, 5, 5]),
             processes: match *rng.pick(&[2, 2, 3, 4]) {
-                4 if kind.shares_owner() => 3,
+                4 if kind.has_common_owner() => 3,
                 processes => processes,
             },
             workers: *rng.pick(&[1, 1, 2, 3]),
