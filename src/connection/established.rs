@@ -317,8 +317,8 @@ impl Connection {
         Route { delivery, database: self.context.database.get(), can_publish }
     }
 
-    /// Enqueues a command that belongs to no claim and is never resent, so its script is sent as text. Returns `None`
-    /// if the command cannot be sent on this connection.
+    /// Enqueues a command that belongs to no claim and is never resent, so its script is sent as text. It is sent
+    /// however long the connection has been idle. Returns `None` if the command cannot be sent on this connection.
     pub(super) fn post(
         &self,
         identity: &Identity,
@@ -334,7 +334,8 @@ impl Connection {
         let (encoding, request_id) = (Encoding::Eval, RequestId::random());
         let encoded = EncodedCommand { command, identity, encoding, turn_key, route, request_id };
         let (query, replies) = Query::for_script(&encoded);
-        self.send(OutgoingRequest::Query(query.into()), WriteMode::Now).ok().map(|()| replies)
+        let rejected = self.send_all(VecDeque::from([OutgoingRequest::Query(query.into())]));
+        rejected.is_empty().then_some(replies)
     }
 
     /// If the driver has stalled, times out overdue requests and retires the connection. A driver stalls when its
