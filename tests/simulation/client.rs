@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{
     oracle::Lock,
-    plan::{Kind, SEMAPHORE},
+    plan::{Kind, Role, SEMAPHORE},
     process::{Process, now},
     server::Server,
     world::Sim,
@@ -21,6 +21,8 @@ use super::{
 use crate::{LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, Retry, rt::lock};
 
 pub(super) const FOREVER: Duration = Duration::from_secs(100_000);
+/// The key under which a `lock_all` request is registered as a waiter.
+pub(super) const ALL_KEYS: &str = "all keys";
 
 /// A process and its manager.
 pub(super) struct Client {
@@ -123,8 +125,9 @@ impl Worker {
             return self.semaphore_round().await;
         }
         let key = rng.pick(&sim.plan.keys).clone();
-        let method = self.method();
-        let (request, has_explicit_owner) = self.request(&key, method);
+        let role = sim.plan.role(rng);
+        let method = self.method(role);
+        let (request, has_explicit_owner) = self.request(&key, role, method);
         let joins = has_explicit_owner && matches!(method, Method::AcquireOrExtend);
         let started = now();
         let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };
@@ -139,8 +142,7 @@ impl Worker {
                 sleep(rng.millis(0..200)).await;
                 sim.oracle.on_release_start(guard);
             };
-            let outcome =
-                self.wait_or_cancel(from_ref(&key), cancel_after, request.run(work)).await;
+            let outcome = self.wait_as(role, from_ref(&key), cancel_after, request.run(work)).await;
             if let Some(held) = lock(&held).take() {
                 // The guard is also gone if the call was cancelled or the lock was lost.
                 sim.oracle.on_guard_gone(held);
@@ -149,7 +151,7 @@ impl Worker {
         }
         let future: Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>> =
             acquire_with(method, request, rng);
-        let outcome = self.wait_or_cancel(from_ref(&key), cancel_after, future).await;
+        let outcome = self.wait_as(role, from_ref(&key), cancel_after, future).await;
         match outcome {
             Some(Ok(guard)) => {
                 sim.oracle.acquired(&self.client().process, &guard, started, joins);
@@ -159,7 +161,7 @@ impl Worker {
         }
     }
 
-    fn method(&self) -> Method {
+    fn method(&self, role: Role) -> Method {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let methods = [
             Method::Acquire,
@@ -170,7 +172,7 @@ impl Worker {
         ];
         match rng.range(0..10) {
             0 => Method::TryAcquire,
-            1 => Method::AcquireOrExtend,
+            1 if role == Role::Writer => Method::AcquireOrExtend,
             2 => Method::Run,
             3..=8 if sim.plan.kind.uses_run_once() => Method::RunOnce,
             3..=6 if sim.plan.kind.has_common_owner() => Method::AcquireOrExtend,
@@ -179,12 +181,16 @@ impl Worker {
     }
 
     /// Builds a request with random options. Also returns whether it has an explicit owner token.
-    fn request(&self, key: &str, method: Method) -> (LockRequest, bool) {
+    fn request(&self, key: &str, role: Role, method: Method) -> (LockRequest, bool) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let ttl = sim.plan.ttl(rng);
         let mut request = self.client().manager().lock(key).ttl(ttl);
         if rng.chance(30) {
             request = request.auto_renew();
+        }
+        if role == Role::Reader {
+            self.log(format_args!("{method:?} {key} ttl {ttl:?}, shared"));
+            return (request.shared(), false);
         }
         if rng.chance(10) {
             request = request.min_hold(rng.millis(0..600));
@@ -243,7 +249,7 @@ impl Worker {
         // Its refusals count against the refusal budget, so its waiting time must count too. It is registered under a
         // placeholder key, because it may rightly wait for one key while another is free.
         let outcome = self
-            .wait_or_cancel(&["all keys".to_owned()], cancel_after, Box::pin(request.acquire()))
+            .wait_or_cancel(&[ALL_KEYS.to_owned()], cancel_after, Box::pin(request.acquire()))
             .await;
         match outcome {
             Some(Ok(set)) => {
@@ -273,14 +279,25 @@ impl Worker {
         }
     }
 
-    /// Awaits `future` as a registered waiter for `keys`. Returns `None` after `cancel_after` or an abort.
-    pub(super) async fn wait_or_cancel<T>(
+    /// [`wait_as`](Self::wait_as) for a writer.
+    pub(super) fn wait_or_cancel<T>(
         &self,
         keys: &[String],
         cancel_after: Duration,
         future: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
+        self.wait_as(Role::Writer, keys, cancel_after, future)
+    }
+
+    /// Awaits `future` as a registered waiter for `keys`. Returns `None` after `cancel_after` or an abort.
+    pub(super) async fn wait_as<T>(
+        &self,
+        role: Role,
+        keys: &[String],
+        cancel_after: Duration,
+        future: impl Future<Output = T>,
     ) -> Option<T> {
-        let register = |key: &String| self.sim.register_waiter(key, &self.client().process);
+        let register = |key: &String| self.sim.register_waiter(key, role, &self.client().process);
         let _waiters: Vec<_> = keys.iter().map(register).collect();
         tokio::select! {
             biased;

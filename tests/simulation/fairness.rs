@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::{
     client::{FOREVER, Worker},
-    plan::Plan,
+    plan::{Plan, Role},
     process::now,
 };
 
@@ -34,14 +34,17 @@ impl Worker {
         let (key, max_wait) = (&sim.plan.keys[0], sim.plan.max_wait());
         let end = now() + max_wait * 3 / 2;
         let drops_guard = rng.chance(70);
+        let role = sim.plan.role(rng);
         while now() < end {
             let started = now();
             let cancel_after = if rng.chance(10) { rng.millis(0..300) } else { FOREVER };
-            let acquire = self.client().manager().lock(key).acquire();
-            let outcome = self.wait_or_cancel(from_ref(key), cancel_after, acquire).await;
+            let request = self.client().manager().lock(key);
+            let request = if role == Role::Reader { request.shared() } else { request };
+            let acquire = request.acquire();
+            let outcome = self.wait_as(role, from_ref(key), cancel_after, acquire).await;
             let waited = now() - started;
             sim.oracle.check(waited <= max_wait, || {
-                format!("{key}: starved for {waited:?}, but the bound is {max_wait:?}")
+                format!("{key}: {role:?} starved for {waited:?}, but the bound is {max_wait:?}")
             });
             let Some(Ok(guard)) = outcome else {
                 self.record_outcome(outcome.map(|outcome| outcome.map(drop)));

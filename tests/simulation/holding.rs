@@ -107,6 +107,7 @@ impl Worker {
         let (sim, rng) = (&self.sim, &self.sim.rng);
         let owner = guard.owner_token().clone();
         let all_replied = guard.claim().read(ClaimState::is_idle_without_overlap);
+        let is_reader = guard.is_shared();
         let ticket = guard.into_ticket();
         sim.oracle.exempt(&owner);
         let other = rng.pick(&self.clients).clone();
@@ -122,6 +123,7 @@ impl Worker {
             let Ok(Ok(guard)) = adopted else {
                 return trace.log(name, format_args!("{owner} not adopted: {adopted:?}"));
             };
+            sim.oracle.check(!is_reader, || format!("{owner}: a reader's ticket was adopted"));
             sim.oracle.acquired(&receiver, &guard, started, true);
             if all_replied {
                 sim.oracle.on_adopted(&owner, &receiver);

@@ -29,6 +29,7 @@ mod once;
 mod oracle;
 mod plan;
 mod process;
+mod readers;
 mod resp;
 mod rng;
 mod server;
@@ -47,7 +48,7 @@ use self::{plan::Kind, trace::Tracing, world::run};
 /// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
 /// Seeds that once failed. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 4] = [2081, 4548, 5625, 89067];
+const REGRESSION_SEEDS: [u64; 6] = [64, 262, 2081, 4548, 5625, 89067];
 
 #[test]
 fn invariants_hold_without_faults() {
@@ -102,6 +103,20 @@ fn attempts_of_common_owner_do_not_interfere_under_faults() {
 }
 
 #[test]
+fn readers_exclude_writers_under_faults() {
+    simulate(Kind::Readers);
+}
+
+#[test]
+fn readers_overlap_in_every_kind_that_has_them() {
+    use Kind::{Amnesia, Busy, Calm, Leftovers, Readers, Restarts};
+    for kind in [Readers, Calm, Busy, Leftovers, Restarts, Amnesia] {
+        let overlap = |seed| run(kind, seed, Tracing::Off).have_readers_overlapped;
+        assert!((0..100).any(overlap), "{kind:?}");
+    }
+}
+
+#[test]
 fn semaphore_never_exceeds_permits_under_faults() {
     simulate(Kind::Slots);
 }
@@ -119,11 +134,13 @@ fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
 #[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
-        Amnesia, Busy, Calm, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once, Restarts,
-        Slots,
+        Amnesia, Busy, Calm, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once, Readers,
+        Restarts, Slots,
     };
-    let faulty =
-        [Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Slots, Once, Elections];
+    let faulty = [
+        Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Readers, Slots, Once,
+        Elections,
+    ];
     for kind in [Calm, Busy].into_iter().chain(faulty) {
         for seed in 0..8 {
             let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));
@@ -147,7 +164,7 @@ fn simulate(kind: Kind) {
         (None, Some(text)) => Box::new(parse_range(&text)),
         (None, None) => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
     };
-    let (started, mut count, mut checks) = (Instant::now(), 0, 0);
+    let (started, mut count, mut checks, mut overlaps) = (Instant::now(), 0, 0, 0);
     for seed in seeds {
         let outcome = run(kind, seed, Tracing::Off);
         if let Some(failure) = &outcome.failure {
@@ -157,6 +174,7 @@ fn simulate(kind: Kind) {
         }
         count += 1;
         checks += outcome.checks;
+        overlaps += u64::from(outcome.have_readers_overlapped);
         if count % 10_000 == 0 {
             eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", started.elapsed());
         }
@@ -166,7 +184,9 @@ fn simulate(kind: Kind) {
         eprintln!("{}", run_traced(kind, seed).join("\n"));
     }
     let elapsed = started.elapsed();
-    eprintln!("{kind:?}: {count} schedules in {elapsed:.1?}, {checks} checks");
+    eprintln!(
+        "{kind:?}: {count} schedules in {elapsed:.1?}, {checks} checks, {overlaps} with overlapping readers"
+    );
 }
 
 fn env_var(name: &str) -> Option<String> {

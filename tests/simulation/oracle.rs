@@ -66,6 +66,8 @@ pub(super) struct State {
     checks: u64,
     /// The number of refusals that reported a long remaining TTL.
     refusals: usize,
+    /// Whether two readers of a key have been valid at once.
+    have_readers_overlapped: bool,
 }
 
 /// An owner token and an attempt ID.
@@ -77,12 +79,14 @@ pub(super) struct Lock {
     key: String,
     attempt: Attempt,
     token: u64,
+    is_reader: bool,
 }
 
 impl Lock {
     pub(super) fn from_guard(guard: &LockGuard) -> Self {
         let attempt = (guard.owner_token().as_str().to_owned(), guard.claim().identity.attempt_id);
-        Self { key: guard.key().to_owned(), attempt, token: guard.fencing_token().get() }
+        let (key, token) = (guard.key().to_owned(), guard.fencing_token().get());
+        Self { key, attempt, token, is_reader: guard.is_shared() }
     }
 }
 
@@ -101,6 +105,7 @@ struct Acquisition {
     attempt: Attempt,
     token: u64,
     at: Instant,
+    is_reader: bool,
     /// Whether the guard may have joined or adopted another guard's lock.
     may_have_joined: bool,
 }
@@ -117,6 +122,10 @@ impl Oracle {
     /// The number of checks performed.
     pub(super) fn checks(&self) -> u64 {
         lock(&self.state).checks
+    }
+
+    pub(super) fn have_readers_overlapped(&self) -> bool {
+        lock(&self.state).have_readers_overlapped
     }
 
     /// Counts a refusal that reported a long remaining TTL.
@@ -222,7 +231,7 @@ impl Oracle {
         may_have_joined: bool,
     ) {
         let (now, new_lock) = (now(), Lock::from_guard(guard));
-        let Lock { key, attempt, token } = new_lock.clone();
+        let Lock { key, attempt, token, is_reader } = new_lock.clone();
         let is_unfenced = guard.fencing_token().is_none();
         self.check(is_unfenced == self.plan.unfenced, || format!("{key}: wrong token {token}"));
         self.trace.log(
@@ -242,7 +251,7 @@ impl Oracle {
         lock(&self.state).guards.push(held);
         self.check_exclusion();
         self.check_not_done(&key, started);
-        let acquisition = Acquisition { attempt, token, at: now, may_have_joined };
+        let acquisition = Acquisition { attempt, token, at: now, is_reader, may_have_joined };
         if is_unfenced {
             lock(&self.state).acquired.entry(key).or_default().push(acquisition);
         } else {
@@ -250,7 +259,8 @@ impl Oracle {
         }
     }
 
-    /// Records a fenced acquisition, and checks that its token is unique and above those of earlier holders.
+    /// Records a fenced acquisition, and checks that its token is unique and above those of earlier holders. The
+    /// tokens of two readers are not compared.
     fn record_fenced(
         &self,
         process: &Process,
@@ -266,7 +276,8 @@ impl Oracle {
         let is_known = acquired.iter().any(|other| is_same(&other));
         // A guard that joined the lock may be recorded before the guard that originally acquired it.
         let already_issued = acquired.iter().any(|other| is_same(&other) && !other.may_have_joined);
-        let others = acquired.iter().filter(|other| !is_same(other));
+        let is_comparable = |other: &&Acquisition| !(other.is_reader && acquisition.is_reader);
+        let others = acquired.iter().filter(|other| !is_same(other)).filter(is_comparable);
         // Every earlier holder must have a lower token. Some kinds of fault limit which holders count as earlier.
         let before: Vec<u64> = others
             .clone()
@@ -315,7 +326,7 @@ impl Oracle {
         lock(&self.state).acquired.get(key).map_or(0, Vec::len)
     }
 
-    /// Checks that no two locks on a key are valid at once, and that a semaphore does not exceed its permits.
+    /// Checks that no lock on a key is valid together with a writer, and that a semaphore does not exceed its permits.
     pub(super) fn check_exclusion(&self) {
         let mut locked = lock(&self.state);
         let state = &mut *locked;
@@ -331,9 +342,13 @@ impl Oracle {
             }
         }
         let conflict = valid.iter().enumerate().find_map(|(index, current)| {
-            // Several guards may be valid for a key only if they belong to the same lock.
+            // Several guards may be valid for a key only if they belong to the same lock, or are all readers.
             let mut others = valid[..index].iter().filter(|other| other.key == current.key);
-            let other = others.find(|other| *other != current)?;
+            let other = others.find(|other| {
+                let are_readers = other.is_reader && current.is_reader;
+                state.have_readers_overlapped |= are_readers;
+                *other != current && !are_readers
+            })?;
             let (key, tokens) = (&current.key, [current.token, other.token].map(short_token));
             Some(format!("{key}: tokens {} and {} are valid at once", tokens[0], tokens[1]))
         });

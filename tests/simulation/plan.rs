@@ -36,12 +36,21 @@ pub(super) enum Kind {
     Jumps,
     /// Like `Leases`, and most locks use the same owner token in all processes, so guards join each other.
     Joining,
+    /// Like `Leases`, and most requests are readers.
+    Readers,
     /// Like `Leases`, and the keys are the slots of a semaphore. Most requests accept any slot.
     Slots,
     /// Like `Leases`, and most requests use `run_once`.
     Once,
     /// Like `Leases`, and the key belongs to an election that every process also observes.
     Elections,
+}
+
+/// Whether a request is for a shared or for an exclusive lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Reader,
+    Writer,
 }
 
 #[derive(Clone, Debug)]
@@ -67,6 +76,8 @@ pub(super) struct Plan {
     pub(super) counters_ahead: bool,
     /// The TTL of the election's lock.
     pub(super) election_ttl: Duration,
+    /// The percentage of requests that are readers.
+    reader_percent: u64,
 }
 
 impl Kind {
@@ -103,6 +114,18 @@ impl Kind {
         matches!(self, Self::Joining)
     }
 
+    /// Whether the schedule for `seed` has readers. This draws no random number, so that the schedules without
+    /// readers, which include most regression seeds, do not depend on it.
+    const fn has_readers(self, seed: u64) -> bool {
+        match self {
+            Self::Readers => true,
+            Self::Calm | Self::Busy | Self::Leftovers | Self::Restarts | Self::Amnesia => {
+                seed % 3 == 1
+            }
+            _ => false,
+        }
+    }
+
     /// How long a restarted node must not vote.
     pub(super) fn quarantine(self) -> Option<Duration> {
         (self == Self::Restarts).then_some(MAX_SHORT_TTL)
@@ -110,7 +133,17 @@ impl Kind {
 }
 
 impl Plan {
-    pub(super) fn new(kind: Kind, rng: &SimRng) -> Self {
+    pub(super) fn new(kind: Kind, seed: u64, rng: &SimRng) -> Self {
+        let plan = Self::without_readers(kind, rng);
+        if !kind.has_readers(seed) {
+            return plan;
+        }
+        let percentages = if kind == Kind::Readers { [60, 75, 90] } else { [30, 50, 75] };
+        // A shared lock is always fenced.
+        Self { reader_percent: *rng.pick(&percentages), unfenced: false, ..plan }
+    }
+
+    fn without_readers(kind: Kind, rng: &SimRng) -> Self {
         let explicit_owners = rng.chance(40) || kind.has_common_owner();
         let short_retention = kind.is_durable() && kind.has_steady_clocks() && rng.chance(25);
         let retention = rng.millis(if short_retention { 2_000..4_000 } else { ONE_DAY_MS });
@@ -152,11 +185,24 @@ impl Plan {
             retention,
             suspends: kind.has_faults() && rng.chance(25),
             counters_ahead: kind.is_durable() && !short_retention && rng.chance(30),
-            election_ttl: if kind == Kind::Elections {
-                rng.millis(300..1_500)
-            } else {
-                Duration::ZERO
+            election_ttl: match kind {
+                Kind::Elections => rng.millis(300..1_500),
+                _ => Duration::ZERO,
             },
+            reader_percent: 0,
+        }
+    }
+
+    pub(super) const fn has_readers(&self) -> bool {
+        self.reader_percent > 0
+    }
+
+    /// Draws whether a request is a reader or a writer.
+    pub(super) fn role(&self, rng: &SimRng) -> Role {
+        if self.has_readers() && rng.chance(self.reader_percent) {
+            Role::Reader
+        } else {
+            Role::Writer
         }
     }
 

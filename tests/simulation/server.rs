@@ -16,14 +16,16 @@ use super::{
     chaos::ONE_HOUR_MS,
     network::Conn,
     oracle::Oracle,
+    plan::Role,
     process::{WALL_MICROS, now},
+    readers::{Lease, LeaseChange, leases},
     resp::Value,
     world::Sim,
 };
 use crate::{
-    claim::command::{Command, Conflict, KeepMarked, Precedence, Response, TouchMode},
+    claim::command::{Command, Conflict, KeepMarked, Notice, Precedence, Response, TouchMode},
     node::memory::keyspace::{Keyspace, LockTarget},
-    protocol::scripts,
+    protocol::{message::RECHECK, scripts},
     rt::lock,
     types::{
         attempt_id::AttemptId,
@@ -35,6 +37,10 @@ use crate::{
 const ONE_HOUR_AHEAD: u64 = WALL_MICROS + 3_600_000_000;
 /// A waiter that is refused with more than this TTL has no reason to retry soon, so the oracle counts such refusals.
 const LONG_TTL: Duration = Duration::from_secs(10);
+/// A turn that lasts longer than this belongs to a waiter that cannot take the lock yet. Such refusals are counted too.
+const TURN_GRACE: Duration = Duration::from_millis(300);
+/// The position of shared.lua in [`scripts`].
+const SHARED_SCRIPT: usize = 5;
 /// The uptime reported by a server that has never restarted.
 const INITIAL_UPTIME_SECS: u64 = 1_000_000;
 
@@ -74,6 +80,7 @@ struct Call {
     lock: String,
     fence: Option<String>,
     has_turn_key: bool,
+    is_shared: bool,
     retention: Duration,
     owner: OwnerToken,
     id: AttemptId,
@@ -194,30 +201,8 @@ impl Server {
             self.sim.trace.log(&self.name, format_args!("{conn} {call} NOSCRIPT"));
             return Value::Error("NOSCRIPT No matching script".into());
         }
-        let Call { lock: name, fence, retention, owner, id, .. } = &call;
-        let (fence, retention) = (fence.as_deref(), *retention);
-        let names = LockTarget {
-            lock_name: name,
-            fence_name: fence,
-            retention,
-            owner,
-            id: *id,
-            is_shared: false,
-        };
-        let (response, notice) = state.keyspace.execute(names, call.command, self.now());
         drop(state);
-        let shown = DisplayResponse(&response);
-        self.sim.trace.log(&self.name, format_args!("{conn} {call} -> {shown}"));
-        self.oracle().on_command(&self.name, conn, &call.owner, call.command, &response);
-        let attempt = (call.owner.as_str().to_owned(), call.id);
-        self.oracle().record_term(&response);
-        if matches!(response, Response::Refused { expires_in: Some(ttl), .. } if ttl > LONG_TTL) {
-            self.oracle().record_refusal();
-        }
-        self.oracle().check_vote(&self.name, &call.lock, attempt, call.command, &response);
-        if notice.is_some() {
-            self.publish(&call.channel, &call.message);
-        }
+        let response = self.execute(conn, &call);
         match (&response, call.script) {
             (_, Some(_)) => {
                 let request_id = text(args, args.len() - 1).expect("a command is not empty");
@@ -231,6 +216,48 @@ impl Server {
             (Response::Granted { .. }, None) => Value::Ok,
             (_, None) => Value::Null,
         }
+    }
+
+    /// Executes the command, passes its effects to the oracle and publishes its notice.
+    fn execute(&self, conn: &Conn, call: &Call) -> Response {
+        let Call { lock: key, owner, command, .. } = call;
+        let target = LockTarget {
+            lock_name: key,
+            fence_name: call.fence.as_deref(),
+            retention: call.retention,
+            owner,
+            id: call.id,
+            is_shared: call.is_shared,
+        };
+        let before = (call.is_shared || self.has_readers(key)).then(|| self.leases(key));
+        let (response, notice) = lock(&self.state).keyspace.execute(target, *command, self.now());
+        let (oracle, server, shown) = (self.oracle(), &*self.name, DisplayResponse(&response));
+        self.sim.trace.log(server, format_args!("{conn} {call} -> {shown}"));
+        oracle.on_command(server, conn, owner, *command, &response);
+        oracle.record_term(&response);
+        if let Response::Refused { expires_in: Some(ttl), conflict, .. } = response
+            && ttl > if conflict == Conflict::Yielded { TURN_GRACE } else { LONG_TTL }
+        {
+            oracle.record_refusal();
+        }
+        if let Some(before) = before {
+            let change = LeaseChange { server, owner, before, after: self.leases(key) };
+            oracle.check_lines(&change, *command, &response);
+        } else {
+            oracle.check_vote(
+                server,
+                key,
+                (owner.as_str().to_owned(), call.id),
+                *command,
+                &response,
+            );
+        }
+        match notice {
+            Some(Notice::Released { .. }) => self.publish(&call.channel, &call.message),
+            Some(Notice::Recheck) => self.publish(&call.channel, RECHECK),
+            None => {}
+        }
+        response
     }
 
     fn publish(&self, channel: &str, message: &str) {
@@ -250,16 +277,30 @@ impl Server {
         }
     }
 
-    /// The locks that have not expired, and their owners.
+    /// The locks that have not expired, and their owners. A shared lock is listed once for each live reader.
     pub(super) fn locks(&self) -> Vec<(String, OwnerToken)> {
-        lock(&self.state).keyspace.locks(self.now())
+        let locks = lock(&self.state).keyspace.locks(self.now());
+        let owners = |(key, _): (String, _)| {
+            self.leases(&key).into_iter().map(move |(owner, _)| (key.clone(), owner))
+        };
+        locks.into_iter().flat_map(owners).collect()
     }
 
-    /// Whether the server is responsive and `key` is not held on it.
-    pub(super) fn is_free(&self, key: &str) -> bool {
+    fn leases(&self, key: &str) -> Vec<Lease> {
+        lock(&self.state).keyspace.get(key, self.now()).map(leases).unwrap_or_default()
+    }
+
+    fn has_readers(&self, key: &str) -> bool {
+        let found = lock(&self.state).keyspace.get(key, self.now());
+        found.is_some_and(|(value, _)| value.is_reader_list())
+    }
+
+    /// Whether the server is responsive and no holder of `key` on it excludes a request in this role.
+    pub(super) fn is_free(&self, key: &str, role: Role) -> bool {
+        let is_shareable = role == Role::Reader && self.has_readers(key);
         let state = lock(&self.state);
         let is_reachable = !state.is_down && !state.is_hung;
-        is_reachable && !state.keyspace.is_held(key, self.now())
+        is_reachable && (is_shareable || !state.keyspace.is_held(key, self.now()))
     }
 
     pub(super) fn set_hung(&self, is_hung: bool) {
@@ -336,6 +377,7 @@ fn parse_set(args: &[Vec<u8>]) -> Option<Call> {
         lock: text(args, 1)?,
         fence: None,
         has_turn_key: false,
+        is_shared: false,
         retention: Duration::ZERO,
         owner: OwnerToken::from_stored(&args[2]),
         id: AttemptId::EMPTY,
@@ -349,14 +391,55 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
     let (_request_id, args) = args.split_last()?;
     let (name, keys) = (text(args, 1)?, text(args, 2)?.parse::<usize>().ok()?);
     let script = scripts().into_iter().position(|(text, hash)| name == text || name == hash)?;
-    // ARGV follows the keys.
-    let argv = |index: usize| text(args, 3 + keys + index);
+    // ARGV follows the keys. That of a reader begins with the name of its command.
+    let is_shared = script == SHARED_SCRIPT;
+    let first_arg = 3 + keys + usize::from(is_shared);
+    let argv = |index: usize| text(args, first_arg + index);
+    let (mut channel, mut message, mut id) = Default::default();
+    let command = if is_shared {
+        parse_reader_command(&text(args, first_arg - 1)?, &argv)?
+    } else {
+        parse_command(script, keys, &argv)?
+    };
+    match command {
+        Command::Acquire { .. } | Command::Touch { .. } if !is_shared => {
+            id = argv(4).unwrap_or_default()
+        }
+        Command::Release { .. } | Command::LeaveTurn { .. } => {
+            (channel, message, id) = (argv(1)?, argv(2)?, argv(3).unwrap_or_default());
+        }
+        _ => {}
+    }
+    let fence = (keys > 1).then(|| text(args, 4)).flatten();
+    let retention = argv(3).filter(|_| command.may_set_key()).and_then(|ms| ms.parse().ok());
+    let retention = Duration::from_millis(retention.unwrap_or_default());
+    let owner = OwnerToken::from_stored(args.get(first_arg).map_or(b"", |arg| arg));
+    let (script, lock, id) = (Some(scripts()[script].1), text(args, 3)?, AttemptId::parse(&id)?);
+    Some(Call {
+        script,
+        lock,
+        fence,
+        has_turn_key: keys > 2,
+        is_shared,
+        retention,
+        owner,
+        id,
+        channel,
+        message,
+        command,
+    })
+}
+
+/// Parses the ARGV of the script at this position in [`scripts`].
+fn parse_command(
+    script: usize,
+    keys: usize,
+    argv: &dyn Fn(usize) -> Option<String>,
+) -> Option<Command> {
     let number = |index: usize| argv(index)?.parse::<u64>().ok();
     let time = |index: usize| number(index).map(Duration::from_millis);
-    let (mut channel, mut message, mut id) = Default::default();
-    let command = match script {
+    Some(match script {
         0 => {
-            id = argv(4).unwrap_or_default();
             let precedence = match number(5) {
                 Some(0) => Precedence::Ignore,
                 Some(since) => Precedence::Request { since },
@@ -366,7 +449,6 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
             Command::Acquire { ttl: time(1)?, proposal: number(2)?, precedence }
         }
         1 => {
-            id = argv(4)?;
             let mode = match &*argv(5)? {
                 "raise" => TouchMode::Raise,
                 "heal" => TouchMode::Heal,
@@ -376,10 +458,9 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
             Command::Touch { ttl: time(1).filter(|ttl| !ttl.is_zero()), token: number(2)?, mode }
         }
         2 => {
-            (channel, message, id) = (argv(1)?, argv(2)?, argv(3).unwrap_or_default());
             // The notice of a kept key has no release ID.
-            let release_id = message.split(' ').next().and_then(|token| token.parse().ok());
-            let announced = (!channel.is_empty()).then(|| release_id.unwrap_or_default());
+            let release_id = argv(2)?.split(' ').next().and_then(|token| token.parse().ok());
+            let announced = (!argv(1)?.is_empty()).then(|| release_id.unwrap_or_default());
             let mark = [Mark::Kept, Mark::Done]
                 .into_iter()
                 .find(|mark| argv(7).is_some_and(|text| text == mark.prefix()));
@@ -388,27 +469,19 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
             Command::Release { release_id: announced, keep_marked: keep }
         }
         3 => Command::Inspect,
-        _ => {
-            (channel, message) = (argv(1)?, argv(2)?);
-            Command::LeaveTurn { since: number(0)? }
-        }
-    };
-    let fence = (keys > 1).then(|| text(args, 4)).flatten();
-    let retention = time(3).filter(|_| command.may_set_key()).unwrap_or_default();
-    let owner = OwnerToken::from_stored(args.get(3 + keys).map_or(b"", |arg| arg));
-    let (script, lock, id) = (Some(scripts()[script].1), text(args, 3)?, AttemptId::parse(&id)?);
-    Some(Call {
-        script,
-        lock,
-        fence,
-        has_turn_key: keys > 2,
-        retention,
-        owner,
-        id,
-        channel,
-        message,
-        command,
+        _ => Command::LeaveTurn { since: number(0)? },
     })
+}
+
+/// Parses the ARGV of shared.lua after the command's `name`. It is that of a writer without the attempt ID.
+fn parse_reader_command(name: &str, argv: &dyn Fn(usize) -> Option<String>) -> Option<Command> {
+    match name {
+        "acquire" => parse_command(0, 2, &|index| argv(index.min(4))),
+        "release" => parse_command(2, 2, argv),
+        mode => {
+            parse_command(1, 2, &|index| if index == 5 { Some(mode.into()) } else { argv(index) })
+        }
+    }
 }
 
 fn text(args: &[Vec<u8>], index: usize) -> Option<String> {
@@ -419,6 +492,9 @@ impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (lock, owner) = (&self.lock, &self.owner);
         let id = self.id.to_hex().get(..4).map(|id| format!("/{id}")).unwrap_or_default();
+        if self.is_shared {
+            f.write_str("shared ")?;
+        }
         match self.command {
             Command::Acquire { ttl, proposal, precedence } => {
                 let proposal = short_token(proposal);

@@ -17,10 +17,10 @@ use tokio::{
 
 use super::{
     chaos::Chaos,
-    client::{Client, Worker},
+    client::{ALL_KEYS, Client, Worker},
     dice::SimRng,
     oracle::Oracle,
-    plan::{Kind, Plan},
+    plan::{Kind, Plan, Role},
     process::{self, Process},
     server::Server,
     trace::{Trace, Tracing},
@@ -63,6 +63,7 @@ pub(crate) struct Sim {
 /// A worker that is waiting for a lock.
 struct Waiter {
     key: String,
+    role: Role,
     process: Arc<Process>,
     since: Instant,
 }
@@ -72,6 +73,7 @@ pub(super) struct Outcome {
     pub(super) failure: Option<String>,
     pub(super) trace: Vec<String>,
     pub(super) checks: u64,
+    pub(super) have_readers_overlapped: bool,
 }
 
 /// Runs the schedule for `kind` and `seed`.
@@ -101,13 +103,14 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
         failure: failure.or_else(|| has_panicked.then(|| "a task panicked".into())),
         trace: sim.trace.lines(),
         checks: sim.oracle.checks(),
+        have_readers_overlapped: sim.oracle.have_readers_overlapped(),
     }
 }
 
 impl Sim {
     fn new(kind: Kind, seed: u64, tracing: Tracing) -> Arc<Self> {
         let rng = SimRng::new(seed);
-        let plan = Plan::new(kind, &rng);
+        let plan = Plan::new(kind, seed, &rng);
         let trace = Arc::new(Trace::start(tracing));
         trace.log("plan", format!("seed {seed}: {plan:?}"));
         Arc::new(Self {
@@ -190,13 +193,20 @@ impl Sim {
     pub(super) fn register_waiter(
         self: &Arc<Self>,
         key: &str,
+        role: Role,
         process: &Arc<Process>,
     ) -> WaiterGuard {
         let id = self.rng.next();
         let waiter =
-            Waiter { key: key.to_owned(), process: process.clone(), since: Instant::now() };
+            Waiter { key: key.to_owned(), role, process: process.clone(), since: Instant::now() };
         lock(&self.waiters).insert(id, waiter);
         WaiterGuard { sim: self.clone(), id }
+    }
+
+    /// Whether a writer waits for `key`, or for all keys, and so may keep new readers out.
+    fn has_waiting_writer(&self, key: &str) -> bool {
+        let is_for_key = |waiter: &Waiter| waiter.key == key || waiter.key == ALL_KEYS;
+        lock(&self.waiters).values().any(|waiter| waiter.role == Role::Writer && is_for_key(waiter))
     }
 
     /// The processes that have been running and waiting for `key` since `cutoff` or earlier.
@@ -296,23 +306,33 @@ impl World {
         Worker { sim, clients, client_index: client, number }
     }
 
-    /// Periodically checks mutual exclusion, and that no waiter keeps sleeping while its key is free.
+    /// Periodically checks mutual exclusion, and that no waiter keeps sleeping while its key is free. For
+    /// readers, a key also counts as free while other readers hold it and no writer waits.
     async fn monitor(self: Arc<Self>) {
-        let mut free_since: BTreeMap<&str, (usize, Instant)> = BTreeMap::new();
+        let mut free_since: BTreeMap<(&str, Role), (usize, Instant)> = BTreeMap::new();
+        let roles: &[Role] = if self.sim.plan.has_readers() {
+            &[Role::Writer, Role::Reader]
+        } else {
+            &[Role::Writer]
+        };
+        let keys = self.sim.plan.keys.iter();
+        let watched: Vec<_> =
+            keys.flat_map(|key| roles.iter().map(move |role| (&**key, *role))).collect();
         loop {
             sleep(Duration::from_millis(100)).await;
             let now = Instant::now();
-            for key in &self.sim.plan.keys {
-                let free = self.servers.iter().filter(|server| server.is_free(key)).count();
+            for &(key, role) in &watched {
+                let free = self.servers.iter().filter(|server| server.is_free(key, role)).count();
                 let faults_enabled = self.sim.faults_enabled.load(Ordering::Relaxed);
-                if free < majority_size(self.servers.len()) || faults_enabled {
-                    free_since.remove(&**key);
+                let must_yield = role == Role::Reader && self.sim.has_waiting_writer(key);
+                if free < majority_size(self.servers.len()) || faults_enabled || must_yield {
+                    free_since.remove(&(key, role));
                     continue;
                 }
                 let acquired = self.sim.oracle.acquisitions(key);
-                let (last_count, since) = *free_since.entry(key).or_insert((acquired, now));
+                let (last_count, since) = *free_since.entry((key, role)).or_insert((acquired, now));
                 if acquired != last_count {
-                    free_since.insert(key, (acquired, now));
+                    free_since.insert((key, role), (acquired, now));
                     continue;
                 }
                 let max_delay = if self.sim.plan.kind.has_faults() {
@@ -323,7 +343,7 @@ impl World {
                 if now - since > max_delay {
                     let asleep = self.sim.waiting_since(key, now - max_delay);
                     self.sim.oracle.check(asleep.is_empty(), || {
-                        format!("{key} is free, but waiters in {asleep:?} are still asleep")
+                        format!("{key} is free for a {role:?}, but waiters in {asleep:?} are still asleep")
                     });
                 }
             }
