@@ -41,6 +41,7 @@ use std::{ops::Range, time::Instant};
 pub(crate) use self::{
     network::{IDLE_CHECK_AFTER, SimConnection},
     process::{in_this_process, proposal, suspended},
+    rng::Rng,
     server::Server,
 };
 use self::{plan::Kind, trace::Tracing, world::run};

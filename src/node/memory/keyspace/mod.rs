@@ -383,4 +383,6 @@ fn refusal_without_holder(conflict: Conflict, lock_id: &str, expires_in: Duratio
 }
 
 #[cfg(test)]
+mod differential;
+#[cfg(test)]
 mod tests;
