@@ -221,8 +221,8 @@ impl Oracle {
         });
     }
 
-    /// Records a new guard and checks its fencing token. `started` is the start of the request. `may_have_joined` is set if
-    /// the guard may have joined or adopted another guard's lock.
+    /// Records a new guard and checks its fencing token. `started` is the start of the request. `may_have_joined` is
+    /// set if the guard may have joined or adopted another guard's lock.
     pub(super) fn acquired(
         &self,
         process: &Arc<Process>,

@@ -403,7 +403,7 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
     };
     match command {
         Command::Acquire { .. } | Command::Touch { .. } if !is_shared => {
-            id = argv(4).unwrap_or_default()
+            id = argv(4).unwrap_or_default();
         }
         Command::Release { .. } | Command::LeaveTurn { .. } => {
             (channel, message, id) = (argv(1)?, argv(2)?, argv(3).unwrap_or_default());
