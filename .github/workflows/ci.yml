@@ -90,7 +90,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
       - run: cargo build --all-targets --features "$FEATURES"
-      - run: cargo nextest run --lib --features "$FEATURES" -E 'not test(/^simulation::/)'
+      - run: cargo nextest run --lib --features "$FEATURES" -E 'not test(/^simulation::|::differential::/)' # no redis-server here
       - run: ./scripts/test --simulation
       - name: In-memory tests
         run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::paused_clock::/)'
