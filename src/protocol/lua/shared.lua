@@ -126,7 +126,7 @@ end
 -- reports. The counter is written first: an error must not leave a new line behind.
 floor = tonumber(floor) or counter
 -- A node that has lost its data must not give later readers a token below that of an earlier writer.
-if mode == 'heal' then floor = math.max(floor, token - 1) end
+if mode == 'heal' and not own_end then floor = math.max(floor, token - 1) end
 token = math.max(floor + 1, token)
 local new_fence = turn_flag .. string.format('%.0f', math.max(counter, token))
 redis.call('SET', fence_key, new_fence, 'PX', math.max(fence_pttl, fence_ttl))

@@ -29,7 +29,7 @@ const EPOCH: u64 = 1_800_000_000_000_000;
 
 /// Each entry removes one rule from the scripts.
 #[rustfmt::skip]
-const REMOVALS: [(&str, Mutation); 19] = [
+const REMOVALS: [(&str, Mutation); 20] = [
     ("a writer refuses a reader",
         ("if is_exclusive then", "if is_exclusive and mode == 'acquire' then value = false elseif is_exclusive then")),
     ("a writer refuses a heal",
@@ -39,12 +39,13 @@ const REMOVALS: [(&str, Mutation); 19] = [
             "own_end = own_end or 0 if false then return {0, nil")),
     ("a release keeps the other lines", ("if lines == '' then", "if true then")),
     ("the key lasts as long as the last lease", ("new_end < last_end(lines) and", "false and")),
-    ("the key lasts no longer", ("+ ttl - last_end(value)", "+ math.max(ttl - last_end(value), 0)")),
-    ("expired lines are dropped", ("first_line_after(value, now)", "first_line_after(value, 0)")),
+    ("the key lasts no longer", ("lock_key) + shift", "lock_key) + math.max(shift, 0)")),
+    ("expired lines are dropped", ("first_line_after(value, now - 1)", "first_line_after(value, 0)")),
     ("an extend never shortens", ("math.max(own_end or 0, now + ttl)", "mode == 'raise' and own_end or now + ttl")),
     ("an extend never adds a line",
         ("mode == 'raise' or mode == 'extend'", "mode == 'raise' or mode == 'extend' and not value")),
     ("a token is above the floor", ("floor + 1", "floor + 0")),
+    ("a heal raises the floor", ("math.max(floor, token - 1)", "floor")),
     ("a reader raises the counter", ("'%.0f', math.max(counter, token)", "'%.0f', counter")),
     ("a reader never lowers the counter", ("'%.0f', math.max(counter, token)", "'%.0f', token")),
     ("writers yield", ("check_turn(turn_key, since, 'w', true)", "nil, turn_flag, false")),

@@ -102,6 +102,9 @@ impl Server {
         let args: Vec<&str> = cmd.args_iter().filter_map(text).collect();
         let script =
             mutation.map_or_else(|| args[1].to_owned(), |(old, new)| args[1].replace(old, new));
+        // Redis keeps a key through its last millisecond, and the script does the same for a reader's lease. The test's
+        // clock, like `Keyspace`, ends both at the start of that millisecond.
+        let script = script.replace("(value, now - 1)", "(value, now)");
         let mut pipeline = redis::pipe();
         pipeline
             .cmd("EVAL")
