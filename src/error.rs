@@ -107,9 +107,8 @@ pub enum Error {
     },
     /// Too few nodes gave a usable answer.
     #[error(
-        "lock {key:?} is unavailable: {} must agree, {}",
-        Count(*needed, "node"),
-        ReplyCounts { reached: *reached, unheard: *unheard, nodes }
+        "lock {key:?} is unavailable: {}",
+        RoundOutcome { needed: *needed, reached: *reached, unheard: *unheard, nodes }
     )]
     #[non_exhaustive]
     Unavailable {
@@ -290,17 +289,25 @@ impl<N: Display + PartialEq + From<u8>> Display for Count<N> {
     }
 }
 
-/// Displays how many nodes replied. Nodes that were not waited for may be healthy, so they do not count as failed.
-struct ReplyCounts<'a> {
+/// Displays why there was no majority. Nodes that were not waited for may be healthy, so they do not count as failed.
+struct RoundOutcome<'a> {
+    needed: usize,
     reached: usize,
     unheard: usize,
     nodes: &'a [NodeError],
 }
 
-impl Display for ReplyCounts<'_> {
+impl Display for RoundOutcome<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { reached, unheard, nodes } = *self;
+        let Self { needed, reached, unheard, nodes } = *self;
+        // With a single node, the counts add nothing to its error.
+        if let (1, 0, 0, [error]) = (needed, reached, unheard, nodes) {
+            let context = if error.is_connection_refusal { "cannot connect to " } else { "" };
+            return write!(f, "{context}{}: {}", error.node, error.cause);
+        }
+        write!(f, "{} must agree, ", Count(needed, "node"))?;
         match (reached, unheard) {
+            _ if reached >= needed => write!(f, "but the {reached} that answered did not")?,
             (0, 1..) => write!(f, "{} failed", nodes.len())?,
             (reached, 1..) => write!(f, "at least {reached} gave a usable answer")?,
             (reached, 0) => write!(f, "{reached} gave a usable answer")?,
@@ -360,6 +367,7 @@ pub struct NodeError {
     node: Arc<str>,
     cause: Arc<dyn StdError + Send + Sync>,
     class: ErrorClass,
+    is_connection_refusal: bool,
 }
 
 /// Whether retrying can fix a node error.
@@ -375,7 +383,14 @@ enum ErrorClass {
 
 impl NodeError {
     pub(crate) fn new(node: &Arc<str>, cause: impl StdError + Send + Sync + 'static) -> Self {
-        Self { node: node.clone(), cause: Arc::new(cause), class: ErrorClass::Transient }
+        let class = ErrorClass::Transient;
+        Self { node: node.clone(), cause: Arc::new(cause), class, is_connection_refusal: false }
+    }
+
+    /// Marks the error as a refused connection.
+    pub(crate) const fn into_connection_refusal(mut self) -> Self {
+        self.is_connection_refusal = true;
+        self
     }
 
     /// Marks the error as one that retrying cannot fix.
@@ -513,9 +528,22 @@ mod tests {
     }
 
     #[test]
+    fn unavailable_message_of_single_node_is_its_error() {
+        assert_eq!(
+            unavailable_with(1, 0, 0).to_string(),
+            "lock \"k\" is unavailable: a:1: no route"
+        );
+    }
+
+    #[test]
+    fn unavailable_message_reports_disagreement_of_majority() {
+        let message = unavailable_with(2, 2, 0).to_string();
+        let tail = "2 nodes must agree, but the 2 that answered did not (a:1: no route)";
+        assert!(message.ends_with(tail), "{message}");
+    }
+
+    #[test]
     fn messages_pluralize_counts() {
-        let one = unavailable_with(1, 0, 0).to_string();
-        assert!(one.contains("1 node must agree, 0 gave a usable answer (a:1: no route)"), "{one}");
         let source = Box::new(unavailable());
         let once = Error::RetriesExhausted { key: "k".into(), attempts: 1, source };
         assert!(once.to_string().starts_with("gave up on lock \"k\" after 1 attempt ("), "{once}");

@@ -78,7 +78,9 @@ impl NodeContext {
     pub(super) fn error(&self, failure: Failure) -> NodeError {
         let is_config_error = failure.is_config_error();
         let is_permanent = failure.is_permanent();
+        let is_refusal = failure.is_connection_refusal();
         let error = NodeError::new(&self.name, failure);
+        let error = if is_refusal { error.into_connection_refusal() } else { error };
         match (is_config_error, is_permanent) {
             (true, _) => error.into_misconfigured(),
             (false, true) => error.into_permanent(),

@@ -223,6 +223,20 @@ impl LockStatus {
         Some(holder.expires_in.is_none_or(|remaining| remaining >= min_remaining))
     }
 
+    /// Whether another client wrote the key's value. The fencing counter, if there is one, is then that of an earlier
+    /// holder. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_foreign(&self) -> bool {
+        // A caller-supplied owner token can have any form, but its lock is marked as held beside the fencing counter.
+        let is_marked_held = |vote: &NodeVote| vote.state.as_ref().is_ok_and(|state| state.is_held);
+        self.readers.is_empty()
+            && self.holder.as_ref().is_some_and(|Holder { value, .. }| {
+                let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(value));
+                !value.is_own_format() && !votes.any(is_marked_held)
+            })
+    }
+
     /// Builds a ticket with which the lock, or its kept or done mark, can be taken over. The ticket matches the
     /// observed value of the key, whichever client wrote it. Only for the CLI.
     #[doc(hidden)]

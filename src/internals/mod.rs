@@ -8,6 +8,9 @@ pub mod readers;
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
 
+/// The tracing target of the events about nodes.
+pub const NODE_TARGET: &str = crate::targets::NODE;
+
 /// Parsers for environment variables and files.
 pub mod config {
     pub use crate::config::*;

@@ -3,7 +3,7 @@
 //!
 //! The codes and messages are those of Redis 6.2, 7.0, 7.2 and 8, and of Valkey 8 and 9.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt::Display, sync::Arc, time::Duration};
 
 use redis::{ErrorKind, RedisError};
 
@@ -65,6 +65,10 @@ const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
     "the fencing counter holds no usable number",
 ];
 
+/// Replaces the message of a `WRONGTYPE` error, which has the hash of a script but no hint at the cause.
+const WRONG_TYPE: &str = "the key or its fencing counter holds another type (WRONGTYPE), such as application data or a \
+                          Redisson lock: use another key";
+
 /// Why a request to a node failed.
 #[cfg_attr(
     not(all(feature = "cluster", feature = "sentinel")),
@@ -77,7 +81,7 @@ pub(crate) enum Failure {
     #[error("the DNS lookup of {0} took longer than {1:?}")]
     SlowLookup(Box<str>, Duration),
     /// Not marked `#[source]`: the message already includes the inner error, so an error chain would print it twice.
-    #[error("{0}")]
+    #[error("{}", describe(.0))]
     Redis(RedisError),
     /// The command was not sent, because the release of its lock had already begun.
     #[error("not sent: the lock was released first")]
@@ -197,6 +201,11 @@ impl Failure {
         }
     }
 
+    /// Whether nothing listens at the node's address.
+    pub(crate) fn is_connection_refusal(&self) -> bool {
+        matches!(self, Self::Redis(error) if error.is_connection_refusal())
+    }
+
     /// Whether the manager was built with a wrong setting.
     pub(crate) const fn is_config_error(&self) -> bool {
         matches!(self, Self::SameServer { permanent: true, .. })
@@ -226,6 +235,10 @@ impl Failure {
             Self::Withdrawn | Self::Quarantined(_) | Self::SameServer { .. } | Self::NoRuntime
         )
     }
+}
+
+fn describe(error: &RedisError) -> &dyn Display {
+    if has_code(error, &["WRONGTYPE"]) { &WRONG_TYPE } else { error }
 }
 
 /// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.

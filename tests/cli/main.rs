@@ -31,6 +31,7 @@ mod inspect;
 mod lead;
 mod list;
 mod loss;
+mod messages;
 mod nodes;
 mod once;
 mod password;
@@ -43,4 +44,5 @@ mod signals;
 #[cfg(target_os = "linux")]
 mod terminal;
 mod tls;
+mod warnings;
 mod workdir;

@@ -101,7 +101,7 @@ pub(crate) struct Options {
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
 
-    /// Also print a line when a lock is acquired and when it is released
+    /// Also print a line when a lock is acquired or released, and when a server fails or recovers
     #[arg(long, short, global = true, conflicts_with = "quiet", action = ArgAction::SetTrue)]
     pub(crate) verbose: bool,
 }
@@ -188,8 +188,8 @@ pub(crate) enum Task {
     /// List the locks that are held
     ///
     /// Iterates over the keys of all servers with SCAN, which does not block them, and shows the locks that a majority
-    /// agrees on. The Redis user needs the ACL permissions +scan and +getrange. Locks of other libraries are shown only
-    /// if redlatch has used the same key recently.
+    /// agrees on. The Redis user needs the ACL permissions +scan and +getrange. A lock of another library is shown if
+    /// its value is 32 hex digits, as with redis-py and npm redlock, or if redlatch has used the same key recently.
     ///
     /// With --watch, shows a live table until you press Ctrl-C: who holds each lock and since when, whether it is being
     /// renewed or when it expires, and how many processes are waiting for it or watching it.
@@ -285,7 +285,7 @@ pub(crate) struct Run {
     #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::HELD)]
     pub(crate) conflict_exit_code: u8,
 
-    /// If renewal fails, send TERM to the command this long before the lock expires [default: a third of the TTL]
+    /// If renewal fails, or with --max-hold, send TERM to the command this long before the lock expires [default: a third of the TTL]
     ///
     /// Can be at most nine tenths of the TTL. KILL is sent when a quarter of this time, but at most one second, is left
     /// before the lock expires.
@@ -299,10 +299,11 @@ pub(crate) struct Run {
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) min_hold: Option<Duration>,
 
-    /// Terminate the command if it is still running after this time, so that a hung job does not block others [default: off]
+    /// Hold the lock at most this long; the command gets TERM the --grace time before that [default: off]
     ///
-    /// TERM is sent the --grace time before the limit, and KILL shortly before the limit. The exit code is then 70. If
-    /// the limit is shorter than the TTL, the TTL is reduced to match.
+    /// Keeps a hung job from blocking others. With --max-hold 30s and the default TTL and grace time, TERM is sent
+    /// after 20s, and KILL shortly before the limit. The exit code is then 70. If the limit is shorter than the TTL,
+    /// the TTL is reduced to match.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) max_hold: Option<Duration>,
 

@@ -21,7 +21,6 @@ use crate::{
     args::{AuthArgs, Cli, Options, Task},
     exit::Failure,
     output::{
-        event::Event,
         format::{exact_duration, printable},
         reporter::Reporter,
     },
@@ -60,7 +59,7 @@ impl Options {
             let message = format!(
                 "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; write its value instead"
             );
-            reporter.emit(&Event::Warning { message });
+            reporter.warn_about_setting(message);
         }
         Ok(())
     }
@@ -113,7 +112,7 @@ pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
         let suggestion = closest_setting(&name);
         let name = printable(&name);
         let message = format!("unknown environment variable {name}: did you mean {suggestion}?");
-        reporter.emit(&Event::Warning { message });
+        reporter.warn_about_setting(message);
     }
 }
 
@@ -126,7 +125,7 @@ pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
             "the node timeout is {timeout} (REDLATCH_NODE_TIMEOUT or --node-timeout): a number without a unit means \
              seconds"
         );
-        reporter.emit(&Event::Warning { message });
+        reporter.warn_about_setting(message);
     }
 }
 

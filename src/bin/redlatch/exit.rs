@@ -119,6 +119,18 @@ impl Failure {
         }
     }
 
+    /// Whether a majority of the nodes answered, but did not agree.
+    pub(crate) fn is_disagreement(&self) -> bool {
+        let Self::Lock(error) = self else { return false };
+        let mut last_cause = error;
+        while let Error::WaitTimeout { source, .. } | Error::RetriesExhausted { source, .. } =
+            last_cause
+        {
+            last_cause = source;
+        }
+        matches!(last_cause, Error::Unavailable { needed, reached, .. } if reached >= needed)
+    }
+
     /// The key of the lock that the error concerns, if any.
     pub(crate) fn key(&self) -> Option<&str> {
         match self {

@@ -1,4 +1,4 @@
-//! The `redlatch` command. It locks through the crate's public API, and uses `internals` only to read settings.
+//! The `redlatch` command. It locks through the crate's public API, and uses `internals` for settings and logs.
 
 mod args;
 mod commands;
@@ -63,10 +63,8 @@ fn exit_or_reraise(code: u8) -> ExitCode {
 /// Prints help and version to stdout and usage errors to stderr. Returns the exit code.
 fn handle_parse_error(mut error: Error) -> u8 {
     config::redact_arguments(&mut error);
-    let has_shell_option =
-        error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("-c".to_owned()));
-    if error.kind() == ErrorKind::UnknownArgument && has_shell_option {
-        let tip = "to run the command in a shell, write: redlatch run KEY sh -c 'COMMAND'";
+    if let Some(tip) = usage_tip(&error) {
+        error.remove(ContextKind::SuggestedSubcommand);
         let tips = ContextValue::StyledStrs(vec![tip.to_owned().into()]);
         error.insert(ContextKind::Suggested, tips);
     }
@@ -81,6 +79,30 @@ fn handle_parse_error(mut error: Error) -> u8 {
     let Some(failure) = output::take_write_error() else { return 0 };
     let _written = writeln!(stderr(), "redlatch: {failure}");
     exit::OS_ERROR
+}
+
+/// A tip for an option or subcommand that other tools have.
+fn usage_tip(error: &Error) -> Option<&'static str> {
+    let context = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
+        _ => return None,
+    };
+    let Some(ContextValue::String(argument)) = error.get(context) else { return None };
+    Some(match (context, argument.as_str()) {
+        (ContextKind::InvalidArg, "-c") => {
+            "to run the command in a shell, write: redlatch run KEY sh -c 'COMMAND'"
+        }
+        (ContextKind::InvalidArg, _) => return None,
+        (_, "lock" | "acquire") => {
+            "to hold a lock while a command runs, write: redlatch run KEY COMMAND"
+        }
+        (_, "unlock" | "release") => {
+            "a lock is released when its command ends; to release it by force, write: redlatch break KEY"
+        }
+        (_, "status") => "to see who holds a lock, write: redlatch inspect KEY",
+        _ => return None,
+    })
 }
 
 /// Prints the version and, with `-v`, the enabled Cargo features.

@@ -12,14 +12,14 @@ use std::{
 use redlatch::{LockManager, LockStatus, LockTicket};
 use serde::Serialize;
 
-use super::inspect::LockReport;
+use super::inspect::{LockReport, held_permits};
 use crate::{
     args::Options,
     exit::{self, Failure},
     output::{
         self,
-        format::printable,
-        holder::{self, HoldState},
+        format::{printable, shell_quote},
+        holder::{self, HoldState, HolderInfo},
         readers::{self, ReaderInfo},
     },
 };
@@ -28,6 +28,9 @@ use crate::{
 /// not reliably show which kind holds the lock.
 const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is terminated at the next renewal. Other holders \
                            may not notice.";
+
+/// How many of a semaphore's permits are named.
+const MAX_LISTED_PERMITS: usize = 8;
 
 /// TTL of the adopted lock. It limits how long the key remains if the release fails.
 const ADOPT_TTL: Duration = Duration::from_secs(5);
@@ -58,7 +61,15 @@ pub(super) async fn break_lock(
         |token| holder::format_label(status.holder(), token, HoldState::from_status(&status));
     let held_by = status.owner_token().map(label);
     let readers = readers::from_status(&status);
-    output::print_report(&Report { key: key.to_owned(), outcome, held_by, readers }, options);
+    let may_be_data = HolderInfo::from_status(&status).is_some_and(|holder| holder.may_be_data());
+    let permits = match outcome {
+        Outcome::NotHeld => {
+            held_permits(key, manager).await.into_iter().map(|(key, _)| key).collect()
+        }
+        _ => Vec::new(),
+    };
+    let report = Report { key: key.to_owned(), outcome, held_by, readers, may_be_data, permits };
+    output::print_report(&report, options);
     Ok(outcome.code())
 }
 
@@ -92,6 +103,12 @@ struct Report {
     held_by: Option<String>,
     /// The readers that were found, if the lock is shared.
     readers: Vec<ReaderInfo>,
+    /// See [`HolderInfo::may_be_data`].
+    #[serde(skip)]
+    may_be_data: bool,
+    /// The keys of the held permits, if `key` is the name of a semaphore.
+    #[serde(skip)]
+    permits: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -135,9 +152,22 @@ impl Display for Report {
             Outcome::Gone if !self.readers.is_empty() => {
                 write!(f, "{key} is no longer held by {names}; nothing was broken")
             }
+            Outcome::Broken if self.may_be_data => write!(
+                f,
+                "broke {key}, held by {holder} with no expiry (not written by redlatch; it may have been application \
+                 data)"
+            ),
             Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
             Outcome::Declined => write!(f, "left {key} as it was"),
-            Outcome::NotHeld => write!(f, "{key} is free: there is nothing to break"),
+            Outcome::NotHeld => match self.permits.first() {
+                Some(first) => write!(
+                    f,
+                    "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one: redlatch break {}",
+                    format_permits(&self.permits),
+                    shell_quote(first)
+                ),
+                None => write!(f, "{key} is free: there is nothing to break"),
+            },
             Outcome::Cleared => {
                 write!(f, "{key} was not held; removed the leftovers of an incomplete release")
             }
@@ -151,6 +181,13 @@ impl Display for Report {
             ),
         }
     }
+}
+
+/// Formats the first `MAX_LISTED_PERMITS` keys, and the number of the others.
+fn format_permits(keys: &[String]) -> String {
+    let (listed, omitted) = keys.split_at(keys.len().min(MAX_LISTED_PERMITS));
+    let listed = printable(&listed.join(", "));
+    if omitted.is_empty() { listed } else { format!("{listed} and {} more", omitted.len()) }
 }
 
 /// Prompts for confirmation. Fails if stdin is not a terminal.

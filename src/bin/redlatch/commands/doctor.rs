@@ -22,20 +22,24 @@ use crate::{
 /// Runs the preflight checks, and returns the exit code.
 pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
     let preflight = manager.preflight().await;
-    let findings = preflight.findings();
+    let warnings = reporter.setting_warnings();
+    let server_findings = preflight.findings().iter().map(FindingView::new);
+    let setting_findings =
+        warnings.iter().map(|warning| FindingView::from_setting_warning(warning));
+    let findings: Vec<_> = server_findings.chain(setting_findings).collect();
     if options.json {
         let settings = SharedSettings::from_options(options);
         let print_finding =
             |finding| output::print_report(&JsonFinding { finding, settings: &settings }, options);
-        findings.iter().map(FindingView::new).for_each(print_finding);
+        findings.into_iter().for_each(print_finding);
         // Each finding includes the settings, but healthy servers produce no findings. So emit them as an event too.
         reporter.emit(&Event::Settings(settings.clone()));
     } else {
-        output::print_report(&format_report(findings, preflight.notes(), options), options);
+        output::print_report(&format_report(&findings, preflight.notes(), options), options);
     }
     // A `no-answer` finding is critical only if the remaining nodes are not a majority.
     let critical_findings =
-        || findings.iter().filter(|finding| finding.severity() == Severity::Critical);
+        || preflight.findings().iter().filter(|finding| finding.severity() == Severity::Critical);
     match critical_findings().any(|finding| finding.check() == "no-answer") {
         true => exit::UNAVAILABLE,
         false if critical_findings().next().is_some() => exit::CONFIG,
@@ -78,6 +82,21 @@ impl<'a> FindingView<'a> {
             advice: finding.advice(),
         }
     }
+
+    fn from_setting_warning(warning: &'a str) -> Self {
+        Self {
+            severity: Severity::Warning.to_string(),
+            check: "setting",
+            node: None,
+            problem: warning,
+            consequence: "this host may not use the locks, the login or the timeout that you intended",
+            advice: "correct the setting, or remove it",
+        }
+    }
+
+    fn has_same_advice(&self, other: &Self) -> bool {
+        (&self.severity, self.check, self.advice) == (&other.severity, other.check, other.advice)
+    }
 }
 
 impl Display for FindingView<'_> {
@@ -91,14 +110,13 @@ impl Display for FindingView<'_> {
 }
 
 /// Formats the text report. Findings with the same advice share one explanation, after the last of them.
-fn format_report(findings: &[Finding], notes: &[String], options: &Options) -> String {
+fn format_report(findings: &[FindingView<'_>], notes: &[String], options: &Options) -> String {
     let mut text =
         format!("{}\n{}", checked_summary(options), SharedSettings::from_options(options));
     for (index, finding) in findings.iter().enumerate() {
-        let _written = write!(text, "\n{}", FindingView::new(finding));
-        if !findings[index + 1..].iter().any(|next| has_same_advice(finding, next)) {
-            let consequence = finding.consequence();
-            let advice = finding.advice();
+        let _written = write!(text, "\n{finding}");
+        if !findings[index + 1..].iter().any(|next| finding.has_same_advice(next)) {
+            let FindingView { consequence, advice, .. } = finding;
             let _written =
                 write!(text, "\n    what can happen: {consequence}\n    what to do: {advice}");
         }
@@ -106,11 +124,6 @@ fn format_report(findings: &[Finding], notes: &[String], options: &Options) -> S
     notes.iter().for_each(|note| text.extend(["\nnote: ", &printable(note)]));
     text.push_str(if findings.is_empty() { "\nno problems found" } else { "" });
     text
-}
-
-fn has_same_advice(a: &Finding, b: &Finding) -> bool {
-    let kind = |finding: &Finding| (finding.severity(), finding.check().to_owned());
-    kind(a) == kind(b) && a.advice() == b.advice()
 }
 
 /// The first line of the report, which lists the nodes and the checks.

@@ -83,7 +83,7 @@ impl LockReport {
             key: key.to_owned(),
             held: status.is_held(),
             holding: HolderInfo::from_status(status).unwrap_or_default(),
-            fencing_token: status.fencing_token().filter(|_| status.is_held()).map(u64::from),
+            fencing_token: holder::fencing_token(status),
             votes: status
                 .votes()
                 .iter()
@@ -100,7 +100,7 @@ impl PermitReport {
         Self {
             key: key.to_owned(),
             holding: HolderInfo::from_status(status).unwrap_or_default(),
-            fencing_token: status.fencing_token().map(u64::from),
+            fencing_token: holder::fencing_token(status),
         }
     }
 }
@@ -117,6 +117,21 @@ impl VoteReport {
             reader_count,
         }
     }
+}
+
+/// Formats the state of the key on each node, on one line.
+pub(super) fn format_votes(status: &LockStatus) -> String {
+    let format_vote = |(index, vote): (usize, &NodeVote)| {
+        let report = VoteReport::new(vote, readers_on_node(status, index));
+        let state = match report.reader_count.or(report.held_by) {
+            _ if vote.error().is_some() => "failed".to_owned(),
+            _ if vote.is_done() => "marked as done".to_owned(),
+            Some(holder) => format!("held by {holder}"),
+            None => "free".to_owned(),
+        };
+        format!("{}: {state}", vote.node())
+    };
+    status.votes().iter().enumerate().map(format_vote).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats how many of the lock's readers the node with index `node` has. Returns `None` if it has none of them.

@@ -20,8 +20,8 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{Size, Timestamp, error_chain, printable, render_table},
-        holder::HolderInfo,
+        format::{Size, Timestamp, error_chain, printable, render_table, shell_quote},
+        holder::{self, HolderInfo},
         print,
         reporter::Reporter,
     },
@@ -77,9 +77,14 @@ async fn held_locks(
 }
 
 fn no_locks_message(pattern: &str) -> String {
-    let filter =
-        if pattern == "*" { String::new() } else { format!(" matching {}", printable(pattern)) };
-    format!("no lock{filter} is held")
+    if pattern == "*" {
+        return "no lock is held".to_owned();
+    }
+    let message = format!("no lock matching {} is held", printable(pattern));
+    if pattern.contains(['*', '?', '[']) {
+        return message;
+    }
+    format!("{message}; to match a prefix, write {}", shell_quote(&format!("{pattern}*")))
 }
 
 /// A lock in the list.
@@ -98,7 +103,7 @@ impl HeldLock {
         Self {
             key: key.to_owned(),
             holding: HolderInfo::from_status(status).unwrap_or_default(),
-            fencing_token: status.fencing_token().map(u64::from),
+            fencing_token: holder::fencing_token(status),
             waiting: status.waiting(),
         }
     }

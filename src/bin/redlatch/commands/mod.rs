@@ -19,7 +19,7 @@ use crate::{
     args::{Cli, Task},
     config::{self, Login},
     exit::{self, Failure},
-    output::{self, event::Event, reporter::Reporter},
+    output::{self, event::Event, library_log, reporter::Reporter},
 };
 
 /// Runs the subcommand, and returns the exit code.
@@ -39,6 +39,7 @@ pub(crate) fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
 
 /// Runs a subcommand that needs the servers. A single-threaded runtime is enough, because nothing here blocks it.
 fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
+    let _forwarding = library_log::forward_to(reporter);
     let _installed = rustls::crypto::ring::default_provider().install_default();
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {

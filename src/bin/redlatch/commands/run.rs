@@ -10,10 +10,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::acquire::{self, NotAcquired};
+use super::{
+    acquire::{self, NotAcquired},
+    inspect::format_votes,
+};
 use crate::{
     args::{Options, Run},
-    exit,
+    exit::{self, Failure},
     output::{
         event::{Event, READER_REFUSAL},
         format,
@@ -56,11 +59,10 @@ pub(super) async fn run(
     match acquire::acquire(&run, manager, &mut signals, reporter).await {
         Ok(guard) => run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await,
         Err(NotAcquired::Failure(failure)) => {
-            let code = failure.code();
-            let message = failure.to_string();
             // For a semaphore, the error's key is that of the permit that expires first.
             let key = failure.key().unwrap_or(&run.key);
-            report_not_acquired(&run, key, code, message, manager, reporter).await
+            let message = failure_message(&failure, key, manager).await;
+            report_not_acquired(&run, key, failure.code(), message, manager, reporter).await
         }
         Err(NotAcquired::RunningElsewhere) => {
             let message = format!("{} is running elsewhere", format::printable(&run.key));
@@ -207,6 +209,16 @@ pub(super) async fn release(
         None => Event::NotReleased { key, message: unconfirmed_reason },
     });
     exit_code
+}
+
+/// Formats `failure`. If the nodes disagreed, adds the state of `key` on each of them, which the error does not have.
+async fn failure_message(failure: &Failure, key: &str, manager: &LockManager) -> String {
+    if failure.is_disagreement()
+        && let Ok(status) = manager.inspect(key).await
+    {
+        return format!("{failure}; the key on each node: {}", format_votes(&status));
+    }
+    failure.to_string()
 }
 
 /// Reports a failed acquire, with the current holder if the lock is held. Returns the exit code.

@@ -27,7 +27,7 @@ use crate::{
     output::{
         self,
         format::{self, printable},
-        holder::{HoldState, HolderInfo},
+        holder::{self, HoldState, HolderInfo},
         readers::{ReaderInfo, format_names, format_reader_names},
     },
 };
@@ -119,6 +119,8 @@ struct Holder {
     owner_token: OwnerToken,
     state: HoldState,
     info: HolderInfo,
+    /// Distinguishes two acquisitions with the same owner token.
+    fencing_counter: Option<u64>,
     fencing_token: Option<u64>,
     /// `None` if the key has no expiry.
     expiry: Option<ExpiryRange>,
@@ -173,7 +175,8 @@ impl Snapshot {
             owner_token: token.clone(),
             state,
             info: HolderInfo::from_status(status).unwrap_or_default(),
-            fencing_token: status.fencing_token().map(u64::from),
+            fencing_counter: status.fencing_token().map(u64::from),
+            fencing_token: holder::fencing_token(status),
             expiry: expiry(status),
             readers: status.readers().iter().filter_map(reader).collect(),
         });
@@ -213,7 +216,7 @@ impl Holder {
     /// Whether both are the same acquisition, in the same state.
     fn is_same(&self, other: &Self) -> bool {
         (&self.owner_token, self.state) == (&other.owner_token, other.state)
-            && self.fencing_token == other.fencing_token
+            && self.fencing_counter == other.fencing_counter
     }
 
     fn held_event(&self) -> WatchEvent {

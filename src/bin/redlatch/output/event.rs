@@ -90,6 +90,8 @@ pub(crate) enum Event {
     Unprotected { key: String },
     /// A setting is probably wrong, or the watchdog could not be started.
     Warning { message: String },
+    /// The library logged an event about one node, such as that it is unreachable.
+    Node { node: String, message: String },
     /// The settings that must match on all hosts that share locks.
     Settings(SharedSettings),
     /// Any other error.
@@ -106,7 +108,7 @@ pub(crate) enum TerminationReason {
     Expired,
     /// The key was deleted or has another owner.
     Taken,
-    /// The lock has reached `--max-hold`.
+    /// Only the grace time is left until `--max-hold` ends the lock.
     MaxHold,
 }
 
@@ -132,9 +134,13 @@ impl Event {
         )
     }
 
-    /// Whether the event is shown only with `--json` or `--verbose`.
-    pub(super) const fn is_verbose_only(&self) -> bool {
-        matches!(self, Self::Acquired { waited: false, .. } | Self::Released { .. })
+    /// Whether the event is shown only with `--verbose`.
+    pub(super) const fn is_verbose_only(&self, is_json: bool) -> bool {
+        match self {
+            Self::Node { .. } => true,
+            Self::Acquired { waited: false, .. } | Self::Released { .. } => !is_json,
+            _ => false,
+        }
     }
 }
 
@@ -183,6 +189,7 @@ impl Display for Event {
                 )
             }
             Self::Renewed { key } => write!(f, "renewed {} again", printable(key)),
+            Self::Node { node, message } => write!(f, "{node}: {message}"),
             Self::Settings(settings) => settings.fmt(f),
             Self::Warning { message } | Self::Failed { message, .. } => f.write_str(message),
             event => event.fmt_termination(f),
@@ -203,7 +210,10 @@ impl Event {
                     }
                     TerminationReason::Expired => write!(f, "ending the command: {key} has expired"),
                     TerminationReason::Taken => write!(f, "ending the command: {key} was taken away"),
-                    TerminationReason::MaxHold => f.write_str("ending the command: it has reached --max-hold"),
+                    TerminationReason::MaxHold => {
+                        let remaining = format_ms(*remaining_ms);
+                        write!(f, "ending the command: --max-hold ends the lock in {remaining} (--grace sets how early TERM is sent)")
+                    }
                 }
             }
             Self::Ended { remaining_ms: 0, .. } => f.write_str("the command ended after the lock was lost"),

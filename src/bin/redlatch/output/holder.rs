@@ -50,6 +50,8 @@ struct Details {
     is_renewed: Option<bool>,
     /// Whether the lock is held but has no acquisition time, which would be needed to detect renewals.
     may_be_renewed: bool,
+    /// Whether another client wrote the key.
+    is_foreign: bool,
 }
 
 impl HolderInfo {
@@ -70,6 +72,7 @@ impl HolderInfo {
                 taken_at: status.taken_at().map(Timestamp),
                 is_renewed: status.is_renewed(),
                 may_be_renewed,
+                is_foreign: status.is_foreign(),
             },
         })
     }
@@ -77,6 +80,11 @@ impl HolderInfo {
     /// Whether readers hold the lock.
     pub(crate) const fn is_shared(&self) -> bool {
         !self.readers.is_empty()
+    }
+
+    /// Whether the key may not be a lock at all: another client wrote it, and gave it no expiry.
+    pub(crate) const fn may_be_data(&self) -> bool {
+        self.details.is_foreign && self.expires_in_ms.is_none()
     }
 
     /// Whether `label` is that of the holder, or of one of the readers.
@@ -130,6 +138,9 @@ impl Display for HolderInfo {
         }
         match (self.details.is_renewed, remaining) {
             (Some(true), _) => f.write_str(", renewed"),
+            (_, None) if self.may_be_data() => {
+                f.write_str(" with no expiry (not written by redlatch; it may be application data)")
+            }
             (_, None) => f.write_str(" with no expiry"),
             (Some(false), Some(remaining)) => {
                 write!(f, ", not renewed in time: it expires in {remaining}")
@@ -140,6 +151,11 @@ impl Display for HolderInfo {
             (None, Some(remaining)) => write!(f, " for another {remaining}"),
         }
     }
+}
+
+/// The holder's fencing token. A lock of another client has none, even if an earlier holder has left a fencing counter.
+pub(crate) fn fencing_token(status: &LockStatus) -> Option<u64> {
+    status.fencing_token().filter(|_| !status.is_foreign()).map(u64::from)
 }
 
 /// The default holder name of this process: `HOST-PID`.

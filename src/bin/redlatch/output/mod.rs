@@ -3,6 +3,7 @@
 pub(crate) mod event;
 pub(crate) mod format;
 pub(crate) mod holder;
+pub(crate) mod library_log;
 pub(crate) mod progress;
 pub(crate) mod readers;
 pub(crate) mod reporter;

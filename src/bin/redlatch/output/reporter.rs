@@ -3,7 +3,10 @@
 use std::{
     env,
     io::{self, IsTerminal, Write, stderr},
-    sync::mpsc::{Receiver, Sender, channel},
+    sync::{
+        Arc, Mutex,
+        mpsc::{Receiver, Sender, channel},
+    },
     thread,
     time::Duration,
 };
@@ -28,6 +31,8 @@ pub(crate) struct Reporter {
     verbose: bool,
     /// Whether a status line can be shown: stderr is a capable terminal, and neither `--json` nor `--quiet` is set.
     has_status_line: bool,
+    /// The warnings about settings so far.
+    setting_warnings: Arc<Mutex<Vec<String>>>,
 }
 
 #[derive(Debug)]
@@ -55,13 +60,15 @@ impl Reporter {
         });
         let is_dumb = env::var_os("TERM").is_none_or(|terminal| terminal == "dumb");
         let has_status_line = !json && !quiet && !is_dumb && stderr().is_terminal();
-        (Self { lines, json, quiet, verbose, has_status_line }, FlushHandle(flushed_rx))
+        let setting_warnings = Arc::default();
+        let reporter = Self { lines, json, quiet, verbose, has_status_line, setting_warnings };
+        (reporter, FlushHandle(flushed_rx))
     }
 
     /// Queues `event` for writing, unless the verbosity options suppress it. Never blocks.
     pub(crate) fn emit(&self, event: &Event) {
         let is_suppressed = self.quiet && event.is_hidden_by_quiet()
-            || !self.json && !self.verbose && event.is_verbose_only();
+            || !self.verbose && event.is_verbose_only(self.json);
         if is_suppressed {
             return;
         }
@@ -71,6 +78,20 @@ impl Reporter {
         };
         // Sending fails if the writer thread has exited because stderr is closed.
         let _sent = self.lines.send(Line::Permanent(line));
+    }
+
+    /// Warns that a setting is probably wrong, unless the same warning was already given.
+    pub(crate) fn warn_about_setting(&self, message: String) {
+        let Ok(mut warnings) = self.setting_warnings.lock() else { return };
+        if !warnings.contains(&message) {
+            warnings.push(message.clone());
+            self.emit(&Event::Warning { message });
+        }
+    }
+
+    /// The warnings about settings so far.
+    pub(crate) fn setting_warnings(&self) -> Vec<String> {
+        self.setting_warnings.lock().map(|warnings| warnings.clone()).unwrap_or_default()
     }
 
     /// Reports an operating system error, and returns its exit code.

@@ -74,20 +74,29 @@ impl Child {
         adopt_orphans();
         // Subscribe before spawning, so that an early exit is not missed.
         let sigchld = unix::signal(SignalKind::child())?;
-        let mut command = Command::new(program);
-        match nodes {
-            Some(nodes) => command.env(vars::NODES.name, nodes),
-            None => command.env_remove(vars::NODES.name),
+        let spawn = |command: &mut Command| {
+            match nodes {
+                Some(nodes) => command.env(vars::NODES.name, nodes),
+                None => command.env_remove(vars::NODES.name),
+            };
+            command
+                .args(arguments)
+                .env("REDLATCH_KEY", guard.key())
+                .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
+                .process_group(0)
+                .spawn()
         };
-        command
-            .args(arguments)
-            .env("REDLATCH_KEY", guard.key())
-            .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
-            .process_group(0);
+        // A script without `#!` is run by the shell, as with `execvp`. The shell's `exec` finds it in `PATH`.
+        let spawn_program_or_script = || match spawn(&mut Command::new(program)) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
+                spawn(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).arg(program))
+            }
+            spawned => spawned,
+        };
         let tag = Tag::random();
         // Start the watchdog first, so that there is no moment in which the job would survive redlatch's death.
         let mut watchdog = Watchdog::start(tag, reporter);
-        let child = tag.apply(|| command.spawn()).inspect_err(|_| watchdog.disarm())?;
+        let child = tag.apply(spawn_program_or_script).inspect_err(|_| watchdog.disarm())?;
         let group = Pid::from_child(&child);
         watchdog.watch(group);
         let descendants = Descendants::new(getpid(), Some(group), tag);

@@ -119,8 +119,15 @@ impl Job<'_> {
 
     /// Formats a spawn error, with the redacted program name.
     pub(crate) fn spawn_error_message(&self, error: &io::Error) -> String {
-        let program = self.command.first().map(|program| redact(&program.to_string_lossy()));
-        format!("{}: {error}", format::printable(&program.unwrap_or_default()))
+        let program = self.command.first().map(OsString::as_os_str).unwrap_or_default();
+        let name = format::printable(&redact(&program.to_string_lossy()));
+        if error.kind() == io::ErrorKind::NotFound && program::is_only_in_current_dir(program) {
+            return format!(
+                "{name}: not in PATH; try {}",
+                format::shell_quote(&format!("./{name}"))
+            );
+        }
+        format!("{name}: {error}")
     }
 }
 

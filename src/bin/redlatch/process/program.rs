@@ -1,6 +1,12 @@
 //! Checks that the user's command can be executed, so that a typo is reported before redlatch waits for the lock.
 
-use std::{env, ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    fs, io,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
 
 use redlatch::internals::config::redact;
 use rustix::io::Errno;
@@ -30,6 +36,12 @@ fn check_file(file: &Path) -> io::Result<()> {
     let file = fs::metadata(file)?;
     let is_executable = file.is_file() && file.permissions().mode() & 0o111 != 0;
     if is_executable { Ok(()) } else { Err(Errno::ACCESS.into()) }
+}
+
+/// Whether `program` is the bare name of a file in the current directory, and is not found in `PATH`.
+pub(super) fn is_only_in_current_dir(program: &OsStr) -> bool {
+    let is_bare_name = !program.to_string_lossy().contains('/');
+    is_bare_name && Path::new(program).is_file() && check(&[program.to_owned()]).is_err()
 }
 
 /// Suggests `sh -c` if the command is a single argument with shell syntax, which `flock -c`, `consul lock` and crontabs

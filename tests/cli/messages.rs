@@ -1,0 +1,160 @@
+//! Messages for common mistakes and unusual keys: each gives the cause, and what to do.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use crate::process::{Finished, bare_command, redlatch, run, run_on};
+use crate::support::{Server, secs};
+use crate::workdir::WorkDir;
+
+fn write_executable(workdir: &WorkDir, name: &str, text: &str) {
+    fs::write(workdir.path(name), text).unwrap();
+    fs::set_permissions(workdir.path(name), fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+async fn run_in(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Finished {
+    let mut command = redlatch(servers, args);
+    workdir.apply_to(&mut command);
+    run(command).await
+}
+
+#[tokio::test]
+async fn single_dead_server_is_named_with_cause() {
+    let servers = [Server::start()];
+    servers[0].kill();
+    let expected = format!("is unavailable: cannot connect to {}: ", servers[0].name());
+    for args in [&["run", "-n", "k", "true"][..], &["inspect", "k"], &["list"]] {
+        let ended = run_on(&servers, args).await;
+        ended.assert_code(69).assert_stderr(&expected).assert_stderr("refused");
+    }
+}
+
+#[tokio::test]
+async fn disagreement_shows_key_on_each_node() {
+    let servers = Server::start_many(3);
+    run_on(&servers[..1], &["run", "--once", "1h", "k", "true"]).await.assert_code(0);
+    servers[2].kill();
+    let [done, free, dead] = [0, 1, 2].map(|index| servers[index].name());
+    for option in ["--no-wait", "--once=1h"] {
+        run_on(&servers, &["run", option, "k", "true"])
+            .await
+            .assert_code(69)
+            .assert_stderr("2 nodes must agree, but the 2 that answered did not")
+            .assert_stderr(&format!("{done}: marked as done, {free}: free, {dead}: failed"));
+    }
+}
+
+#[tokio::test]
+async fn key_of_another_type_is_explained() {
+    let servers = [Server::start()];
+    servers[0].command(&["HSET", "k", "field", "1"]);
+    for args in [&["run", "k", "true"][..], &["inspect", "k"], &["break", "-y", "k"]] {
+        let ended = run_on(&servers, args).await;
+        ended.assert_code(69).assert_stderr("holds another type").assert_stderr("Redisson lock");
+        assert!(!ended.err.contains("script"), "{ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn foreign_key_without_expiry_may_be_data() {
+    let servers = [Server::start()];
+    run_on(&servers, &["run", "k", "true"]).await.assert_code(0);
+    servers[0].command(&["SET", "k", "data"]);
+    for args in [&["list"][..], &["inspect", "k"], &["break", "-y", "k"]] {
+        run_on(&servers, args)
+            .await
+            .assert_code(0)
+            .assert_stdout("with no expiry (not written by redlatch; it may ")
+            .assert_stdout("application data)");
+    }
+}
+
+#[tokio::test]
+async fn foreign_lock_has_no_fencing_token() {
+    let servers = [Server::start()];
+    run_on(&servers, &["run", "k", "true"]).await.assert_code(0);
+    assert!(servers[0].foreign_lock("k", "another", secs(600)));
+    let ended = run_on(&servers, &["inspect", "k"]).await;
+    assert!(!ended.assert_code(0).out.contains("fencing token"), "{ended:?}");
+    for args in [&["--json", "inspect", "k"][..], &["--json", "list"]] {
+        let lock = run_on(&servers, args).await.json().remove(0);
+        assert!(lock["held_by"] == "another" && lock["fencing_token"].is_null(), "{lock}");
+    }
+}
+
+#[tokio::test]
+async fn lock_with_chosen_owner_has_fencing_token() {
+    let servers = [Server::start()];
+    let node = redlatch::Node::open(servers[0].url()).unwrap();
+    let manager = redlatch::LockManager::quorum([node]).node_timeout(secs(10)).build().unwrap();
+    let owner = redlatch::OwnerToken::new("worker-7").unwrap();
+    let guard = manager.lock("k").ttl(secs(600)).owner(owner).await.unwrap();
+    // The reply follows that of the command which marks the lock as held.
+    manager.inspect("k").await.unwrap();
+    let lock = run_on(&servers, &["--json", "inspect", "k"]).await.json().remove(0);
+    assert_eq!(lock["fencing_token"], guard.fencing_token().get());
+}
+
+#[tokio::test]
+async fn break_of_semaphore_names_its_permits() {
+    let servers = [Server::start()];
+    for key in ["api#0", "api#2"] {
+        assert!(servers[0].foreign_lock(key, "another", secs(600)));
+    }
+    run_on(&servers, &["break", "-y", "api"])
+        .await
+        .assert_code(1)
+        .assert_stdout("permits taken: api#0, api#2; to break one: redlatch break api#0");
+    assert!(servers[0].get("api#0").is_some());
+}
+
+#[tokio::test]
+async fn program_in_current_directory_needs_path() {
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
+    write_executable(&workdir, "job.sh", "#!/bin/sh\n");
+    for subcommand in ["run", "lead"] {
+        let ended = run_in(&workdir, &servers, &[subcommand, "k", "job.sh"]).await;
+        ended.assert_code(127).assert_stderr("job.sh: not in PATH; try ./job.sh");
+    }
+}
+
+#[tokio::test]
+async fn script_without_interpreter_line_runs_in_shell() {
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
+    write_executable(&workdir, "job.sh", "echo \"$REDLATCH_KEY $# $1\"; exit 7\n");
+    let ended = run_in(&workdir, &servers, &["run", "k", "./job.sh", "a  $b"]).await;
+    ended.assert_code(7).assert_stdout("k 1 a  $b\n");
+    let mut command = redlatch(&servers, &["lead", "e", "job.sh"]);
+    command.env("PATH", workdir.path(""));
+    run(command).await.assert_code(7).assert_stdout("e 0 \n");
+}
+
+#[tokio::test]
+async fn subcommands_of_other_tools_point_to_ours() {
+    for (typed, ours) in
+        [("lock", "run"), ("unlock", "break"), ("release", "break"), ("status", "inspect")]
+    {
+        let ended = run(bare_command(&[typed, "k"])).await;
+        ended.assert_code(64).assert_stderr(&format!("write: redlatch {ours} KEY"));
+    }
+}
+
+#[tokio::test]
+async fn list_without_wildcard_suggests_one() {
+    run_on(&[Server::start()], &["list", "jobs:"])
+        .await
+        .assert_code(0)
+        .assert_stdout("no lock matching jobs: is held; to match a prefix, write 'jobs:*'\n");
+}
+
+#[tokio::test]
+async fn max_hold_names_grace_in_help_and_message() {
+    let help = run(bare_command(&["run", "-h"])).await.out;
+    let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(help.contains("the command gets TERM the --grace time before that"), "{help}");
+    run_on(&[Server::start()], &["run", "--max-hold", "3s", "k", "sleep", "600"])
+        .await
+        .assert_code(70)
+        .assert_stderr("--max-hold ends the lock in ")
+        .assert_stderr("(--grace sets how early TERM is sent)");
+}
