@@ -91,12 +91,11 @@ while [ $# -gt 1 ]; do shift; [ "$1" = --root ] && root=$2; done
 mkdir -p "$root/bin" && cp "$BUILT" "$root/bin/redlatch""#;
 
 #[tokio::test]
-async fn install_command_names_this_package() {
+async fn install_command_builds_cli_of_checkout() {
     let host = Host::new(&Server::start(), "true").await;
     let cargo_args = fs::read_to_string(host.path("asked")).unwrap();
-    let (repository, name) = (env!("CARGO_PKG_REPOSITORY"), env!("CARGO_PKG_NAME"));
-    let install = format!("install --locked --git {repository} {name} --features cli --root ");
-    assert!(cargo_args.starts_with(&install), "{cargo_args}");
+    let install = "install --locked --path . --features cli --root ";
+    assert!(cargo_args.starts_with(install), "{cargo_args}");
 }
 
 #[tokio::test]
