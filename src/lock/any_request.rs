@@ -16,6 +16,7 @@ use crate::{
     acquire::{
         any::{AnyOf, AttemptParams},
         attempt::{Fanout, LockSpec},
+        record_result,
     },
     engine::Engine,
     error::{Error, Result},
@@ -36,7 +37,8 @@ const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
 /// [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the same as `acquire`.
 ///
-/// The options are those of a [`LockRequest`](crate::LockRequest), except that you cannot supply an owner token.
+/// The options are those of a [`LockRequest`](crate::LockRequest), except for [`owner`](crate::LockRequest::owner) and
+/// [`shared`](crate::LockRequest::shared).
 ///
 /// ```
 /// # use std::time::Duration;
@@ -72,7 +74,8 @@ impl LockAnyRequest {
     ///
     /// If a lock is free, this usually takes one round trip. If other processes hold some of the locks, it may take two
     /// more: one to find a free lock, and one to acquire it. The release of any of the locks wakes the waiters. Within
-    /// one manager, waiters are served in order of arrival.
+    /// one manager, waiters are served in order of arrival. Unlike the waiters for a single lock, those of different
+    /// managers are not ordered, so a busy process can starve the others.
     ///
     /// # Cancel safety
     ///
@@ -143,7 +146,7 @@ impl LockAnyRequest {
             sleep(jitter(RETRY_DELAY_STEP * attempt_number)).await;
         };
         acquire_metrics.failed_attempts = attempt_number - u32::from(result.is_ok());
-        acquire_metrics.finish(result.as_ref().err());
+        record_result(&mut acquire_metrics, result.as_ref());
         let claim_guard = result?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))

@@ -8,11 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{FutureExt, StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
+use futures_util::{StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
 use tokio::time::{Instant, Interval, interval_at};
+use tracing::Instrument;
 
 use super::loss::check_release;
 use crate::{
+    acquire::record_result,
     engine::Engine,
     error::{Error, Result},
     lock::{
@@ -33,8 +35,8 @@ const STALE_TTL_DIVISOR: u32 = 20;
 /// finished by [`acquire`](Self::acquire), [`try_acquire`](Self::try_acquire) or [`run`](Self::run). Awaiting it is the
 /// same as `acquire`.
 ///
-/// The options are those of a [`LockRequest`] and apply to each key. [`wait_timeout`](Self::wait_timeout) limits the
-/// time for taking all of them.
+/// The options are those of a [`LockRequest`], except for [`shared`](LockRequest::shared), and apply to each key.
+/// [`wait_timeout`](Self::wait_timeout) limits the total time for taking all the locks.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -69,10 +71,10 @@ impl LockSetRequest {
 
     /// Takes all the locks. Waits while others hold some of them.
     ///
-    /// All keys are tried at once, so free keys take one round trip. If one is held, the request keeps only the keys
-    /// that sort before it, and locks the others one after the other in sorted order. Two `lock_all` requests therefore
-    /// cannot deadlock. To avoid a deadlock with single locks, acquire those in the same order, or do not hold them
-    /// while you wait for `lock_all`.
+    /// The request first tries all keys at once, so it usually takes one round trip if they are all free. If a key is
+    /// held or has waiters, the request keeps only the keys that sort before it, and locks the others one after the
+    /// other in sorted order. Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks,
+    /// acquire those in the same order, or do not hold them while you wait for `lock_all`.
     ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.
@@ -178,7 +180,7 @@ impl LockSetRequest {
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockSet) -> T) -> Result<T> {
         self.options.auto_renew = true;
         let set = self.acquire().await?;
-        let value = set.while_held(work(&set)).await?;
+        let value = set.while_held(work(&set).instrument(set.span())).await?;
         check_release(set.release().await)?;
         Ok(value)
     }
@@ -221,19 +223,14 @@ impl LockSetRequest {
         let started_at = Instant::now();
         let mut attempts: FuturesOrdered<_> = requests
             .iter()
-            .map(|request| {
-                request
-                    .clone()
-                    .try_without_overtaking(deadline)
-                    .map(|guard| guard.map(without_loss_warning))
-            })
+            .map(|request| request.clone().try_without_overtaking(deadline))
             .collect();
         let mut prefix = Vec::with_capacity(requests.len());
-        while let Some(guard) = attempts.next().await.flatten() {
+        while let Some(claim_guard) = attempts.next().await.flatten() {
             let mut acquire_metrics = AcquireMetrics::start(self.options.label);
             acquire_metrics.started_at = started_at;
-            acquire_metrics.finish(None);
-            prefix.push(guard);
+            record_result(&mut acquire_metrics, Ok(&claim_guard));
+            prefix.push(without_loss_warning(LockGuard::new(claim_guard)));
         }
         prefix
     }
