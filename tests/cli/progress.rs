@@ -152,6 +152,18 @@ async fn slow_acquire_does_not_report_itself_as_holder() {
     assert_eq!(ended.err, "");
 }
 
+/// The acquire and the first poll for the holder wait for the same connection, so their replies arrive together.
+#[tokio::test]
+async fn slow_connect_does_not_report_itself_as_holder() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    proxy.delay_replies(Duration::from_millis(400));
+    for args in [&["run", "a"][..], &["run", "--once", "1h", "b"], &["lead", "c"]] {
+        let ended = run_on(&[], &[&["--nodes", &proxy.url()], args, &["true"]].concat()).await;
+        assert!(!ended.assert_code(0).err.contains("waiting"), "{ended:?}");
+    }
+}
+
 #[tokio::test]
 async fn inspect_and_watch_show_permits_of_semaphore() {
     let (servers, workdirs) = (Server::start_many(3), [WorkDir::new(), WorkDir::new()]);

@@ -9,7 +9,10 @@ use std::{
 
 use futures_util::future::join_all;
 use redlatch::LockManager;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
 use super::{event::Event, format, holder::HolderInfo, reporter::Reporter};
 
@@ -79,6 +82,7 @@ impl<'a> Progress<'a> {
     }
 
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
+    /// The caller must poll its acquire before this future.
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
         let started_at = Instant::now();
         let mut last_report: Option<(String, Instant)> = None;
@@ -86,6 +90,9 @@ impl<'a> Progress<'a> {
         sleep(INITIAL_DELAY).await;
         loop {
             let current = self.first_to_expire().await;
+            // An acquire yields once between winning the lock and returning, so the holder may be this process. Yield
+            // too, so that the caller gets the guard and drops this future.
+            yield_now().await;
             let polled_at = Instant::now();
             if let Some(reason) = current.as_ref().and_then(|current| stop_reason(&current.holder))
             {
