@@ -102,6 +102,7 @@ struct Report {
     outcome: Outcome,
     held_by: Option<String>,
     /// The readers that were found, if the lock is shared.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     readers: Vec<ReaderInfo>,
     /// See [`HolderInfo::may_be_data`].
     #[serde(skip)]
