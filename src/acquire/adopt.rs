@@ -27,6 +27,7 @@ use crate::{
     },
     error::{Error, Result},
     rt::clock,
+    targets,
     types::{SmallList, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
 };
 
@@ -189,7 +190,16 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     let grant = Grant { token, ttl, started: clock::now() };
     let options = ClaimOptions::new(Origin::Adopted, None, None);
     let claim_guard = engine.register_claim(key, owner_token, attempt, options)?;
-    adopt(claim_guard, grant, &Span::current(), None).await
+    let claim_guard = adopt(claim_guard, grant, &Span::current(), None).await?;
+    let claim = claim_guard.claim();
+    tracing::debug!(
+        target: targets::LOCK,
+        parent: &claim.span(),
+        key = claim.key(),
+        fencing_token = token,
+        "lock adopted"
+    );
+    Ok(claim_guard)
 }
 
 /// Verifies that a majority has the claim's owner token, attempt ID and exact fencing token, extends the lock on those

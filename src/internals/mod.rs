@@ -11,6 +11,9 @@ pub use crate::node::certificates::Certificates;
 /// The tracing target of the events about nodes.
 pub const NODE_TARGET: &str = crate::targets::NODE;
 
+/// The field `part` of the warning about a URL that has a user but no password.
+pub const USER_WITHOUT_PASSWORD: &str = crate::transport::url::USER_WITHOUT_PASSWORD;
+
 /// Parsers for environment variables and files.
 pub mod config {
     pub use crate::config::*;

@@ -130,6 +130,14 @@ async fn script_without_interpreter_line_runs_in_shell() {
 }
 
 #[tokio::test]
+async fn unknown_binary_format_is_not_run_in_shell() {
+    let (workdir, servers) = (WorkDir::new(), [Server::start()]);
+    write_executable(&workdir, "job", "\x7fELF\0\0\0\0\nexit 7\n");
+    let ended = run_in(&workdir, &servers, &["--json", "run", "k", "./job"]).await;
+    ended.assert_code(126).assert_stderr(r#""event":"failed""#);
+}
+
+#[tokio::test]
 async fn subcommands_of_other_tools_point_to_ours() {
     for (typed, ours) in
         [("lock", "run"), ("unlock", "break"), ("release", "break"), ("status", "inspect")]

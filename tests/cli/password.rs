@@ -25,6 +25,14 @@ fn with_password_command(password_command: &str, url: &str, args: &[&str]) -> Co
 }
 
 #[tokio::test]
+async fn user_without_password_in_url_causes_no_warning() {
+    let (_server, url) = server_with_password();
+    let url = url.replace(":@", "@");
+    let ended = run(with_password_command("echo right", &url, &["run", "k", "true"])).await;
+    ended.assert_code(0).assert_silent();
+}
+
+#[tokio::test]
 async fn password_command_may_exceed_node_timeout() {
     let (_server, url) = server_with_password();
     let commands = [&["run", "-n", "k", "true"][..], &["ping"], &["list"], &["doctor"]];

@@ -231,12 +231,17 @@ pub(crate) struct Login {
 }
 
 impl AuthArgs {
-    /// Resolves the authentication options, falling back to the environment, and reads the certificate files.
-    pub(crate) fn load_login(&self) -> Result<Login, Failure> {
-        let command = match &self.password_command {
+    /// Returns the password command from its option, or else from the environment.
+    pub(crate) fn read_password_command(&self) -> Result<Option<String>, Failure> {
+        Ok(match &self.password_command {
             Some(command) => Some(command.clone()).filter(|command| !command.trim().is_empty()),
             None => vars::PASSWORD_COMMAND.read()?,
-        };
+        })
+    }
+
+    /// Resolves the authentication options, falling back to the environment, and reads the certificate files.
+    pub(crate) fn load_login(&self) -> Result<Login, Failure> {
+        let command = self.read_password_command()?;
         let timeout = vars::PASSWORD_TIMEOUT.overridden_by(self.password_timeout)?;
         let file = |option, path: &Option<PathBuf>| Some(NamedFile::new(option, path.clone()?));
         let certificates = Certificates::read(

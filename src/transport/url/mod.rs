@@ -95,6 +95,10 @@ pub(super) fn parse(url: &str) -> Result<Target> {
     Ok(target)
 }
 
+/// Describes a URL's user that has no password. It does have an effect if a credentials provider is added later.
+pub(crate) const USER_WITHOUT_PASSWORD: &str =
+    "username without a password (for a password alone, write `redis://:PASSWORD@host`)";
+
 /// Descriptions of the parts of a URL that have no effect. They contain no secrets.
 type IgnoredParts = Vec<Cow<'static, str>>;
 

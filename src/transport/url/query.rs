@@ -227,8 +227,7 @@ impl SettingsBuilder {
 
     pub(super) fn build(mut self) -> UrlSettings {
         if self.login.lacks_password() || self.sentinel_login.lacks_password() {
-            self.ignored_parts
-                .push("username without a password (for a password alone, write `redis://:PASSWORD@host`)".into());
+            self.ignored_parts.push(super::USER_WITHOUT_PASSWORD.into());
         }
         let mut settings = RedisConnectionInfo::default();
         if self.skips_client_info {

@@ -73,6 +73,17 @@ async fn life_of_lock_is_logged_as_documented_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn adoption_is_logged_in_memory() {
+    let manager = LockManager::in_memory();
+    let ticket = manager.lock("k").await.unwrap().into_ticket();
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let guard = manager.adopt(ticket).await.unwrap();
+
+    let line = format!(r#"lock adopted key="k" fencing_token={}"#, guard.fencing_token());
+    assert!(matches!(&output.lines()[..], [only] if only.ends_with(&line)), "{:?}", output.lines());
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_span_covers_whole_wait_in_memory() {
     let manager = LockManager::in_memory();
     manager.lock("k").ttl(millis(800)).await.unwrap().forget();

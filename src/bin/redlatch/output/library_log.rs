@@ -4,7 +4,7 @@
 
 use std::fmt::Debug;
 
-use redlatch::internals::NODE_TARGET;
+use redlatch::internals::{NODE_TARGET, USER_WITHOUT_PASSWORD};
 use tracing::{
     Level, Metadata, Subscriber,
     field::{Field, Visit},
@@ -17,11 +17,15 @@ use super::{event::Event, format::printable, reporter::Reporter};
 
 /// Forwards the events of this thread, which runs all of the library's tasks, until the guard is dropped. A global
 /// subscriber would never drop its reporter, and so would keep the writer thread from finishing.
-pub(crate) fn forward_to(reporter: &Reporter) -> DefaultGuard {
-    set_default(Forwarder(reporter.clone()))
+pub(crate) fn forward_to(reporter: &Reporter, has_password_command: bool) -> DefaultGuard {
+    set_default(Forwarder { reporter: reporter.clone(), has_password_command })
 }
 
-struct Forwarder(Reporter);
+struct Forwarder {
+    reporter: Reporter,
+    /// If so, a URL may name just the user.
+    has_password_command: bool,
+}
 
 impl Subscriber for Forwarder {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -37,11 +41,14 @@ impl Subscriber for Forwarder {
         event.record(&mut fields);
         let Fields { node, message, url_part, cause } = fields;
         match (url_part, cause) {
-            (Some(part), _) => self.0.warn_about_setting(format!("{node}: {message}: {part}")),
-            (None, Some(cause)) => {
-                self.0.emit(&Event::Node { node, message: format!("{message}: {cause}") });
+            (Some(part), _) if part == USER_WITHOUT_PASSWORD && self.has_password_command => {}
+            (Some(part), _) => {
+                self.reporter.warn_about_setting(format!("{node}: {message}: {part}"));
             }
-            (None, None) => self.0.emit(&Event::Node { node, message }),
+            (None, Some(cause)) => {
+                self.reporter.emit(&Event::Node { node, message: format!("{message}: {cause}") });
+            }
+            (None, None) => self.reporter.emit(&Event::Node { node, message }),
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{descendants::Descendants, tag::Tag, watchdog::Watchdog};
+use super::{descendants::Descendants, program::is_text, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
 /// Other code holds a read lock on this while it waits for a child process, such as the password command.
@@ -88,7 +88,9 @@ impl Child {
         };
         // A script without `#!` is run by the shell, as with `execvp`. The shell's `exec` finds it in `PATH`.
         let spawn_program_or_script = || match spawn(&mut Command::new(program)) {
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
+            Err(error)
+                if Errno::from_io_error(&error) == Some(Errno::NOEXEC) && is_text(program) =>
+            {
                 spawn(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).arg(program))
             }
             spawned => spawned,

@@ -3,9 +3,10 @@
 use std::{
     env,
     ffi::{OsStr, OsString},
-    fs, io,
+    fs,
+    io::{self, Read},
     os::unix::fs::PermissionsExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use redlatch::internals::config::redact;
@@ -16,15 +17,29 @@ use crate::output::format;
 /// Returns the error that spawning would return if the program is missing or not executable.
 pub(crate) fn check(command: &[OsString]) -> io::Result<()> {
     let Some(program) = command.first() else { return Err(io::ErrorKind::NotFound.into()) };
+    find(program).map(drop)
+}
+
+/// Whether the program's file looks like a shell script rather than a binary: its start has no NUL byte.
+pub(super) fn is_text(program: &OsStr) -> bool {
+    let Ok(Some(path)) = find(program) else { return false };
+    let mut start = Vec::new();
+    let read = fs::File::open(path).and_then(|file| file.take(80).read_to_end(&mut start));
+    read.is_ok() && !start.contains(&0)
+}
+
+/// Returns the file that spawning would execute, or `None` if that is not known: without `PATH`, `execvp` uses a default
+/// search path.
+fn find(program: &OsStr) -> io::Result<Option<PathBuf>> {
     if program.to_string_lossy().contains('/') {
-        return check_file(Path::new(program));
+        return check_file(Path::new(program)).map(|()| Some(program.into()));
     }
-    // Without `PATH`, `execvp` uses a default search path that is not known here.
-    let Some(path) = env::var_os("PATH") else { return Ok(()) };
+    let Some(path) = env::var_os("PATH") else { return Ok(None) };
     let mut lookup_error = io::Error::from(Errno::NOENT);
     for directory in env::split_paths(&path) {
-        match check_file(&directory.join(program)) {
-            Ok(()) => return Ok(()),
+        let file = directory.join(program);
+        match check_file(&file) {
+            Ok(()) => return Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => lookup_error = error,
             Err(_) => {}
         }
@@ -41,7 +56,7 @@ fn check_file(file: &Path) -> io::Result<()> {
 /// Whether `program` is the bare name of a file in the current directory, and is not found in `PATH`.
 pub(super) fn is_only_in_current_dir(program: &OsStr) -> bool {
     let is_bare_name = !program.to_string_lossy().contains('/');
-    is_bare_name && Path::new(program).is_file() && check(&[program.to_owned()]).is_err()
+    is_bare_name && Path::new(program).is_file() && find(program).is_err()
 }
 
 /// Suggests `sh -c` if the command is a single argument with shell syntax, which `flock -c`, `consul lock` and crontabs
