@@ -226,8 +226,12 @@ impl SettingsBuilder {
     }
 
     pub(super) fn build(mut self) -> UrlSettings {
-        if self.login.lacks_password() || self.sentinel_login.lacks_password() {
+        if self.login.lacks_password() {
             self.ignored_parts.push(super::USER_WITHOUT_PASSWORD.into());
+        }
+        if self.sentinel_login.lacks_password() {
+            self.ignored_parts
+                .push("a Sentinel username without a password (add `sentinel_pass`)".into());
         }
         let mut settings = RedisConnectionInfo::default();
         if self.skips_client_info {

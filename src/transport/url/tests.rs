@@ -183,7 +183,7 @@ fn harmless_unknown_parts_are_ignored_with_warning() {
         ("redis://ann@b", "username without a password"),
         ("redis+unix:///run/a.sock?user=ann", "username without a password"),
         ("redis-cluster://ann@b,c", "username without a password"),
-        ("redis-sentinel://b/m?sentinel_user=ann", "username without a password"),
+        ("redis-sentinel://b/m?sentinel_user=ann", "a Sentinel username without a password"),
         ("redis://b?client_name=hunter", "the parameter `client_name`"),
         ("redis://b?ssl=false", "the parameter `ssl`"),
         #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
