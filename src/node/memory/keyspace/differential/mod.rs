@@ -1,6 +1,6 @@
 //! Runs seeded sequences of commands against the Lua scripts on a real server and against [`Keyspace`], and compares
-//! the replies, the notices and the stored lock. The simulation runs only `Keyspace`, so this test is what makes its
-//! results apply to the scripts.
+//! the replies, the notices and the stored lock. The simulation runs only `Keyspace`, so this test links its results to
+//! the scripts. It covers fenced locks, readers and turns, but not attempt IDs, adoption or marked keys.
 //!
 //! Keys expire by the test's clock (see `clock.lua`), so all times are compared exactly.
 
