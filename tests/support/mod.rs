@@ -29,7 +29,8 @@ pub(crate) use starvation::assert_no_manager_starves;
 pub(crate) use stub::{Stub, StubReply};
 pub(crate) use trace::{Record, Trace};
 pub(crate) use wait::{
-    LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin, with_timeout,
+    LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin,
+    with_frozen_clock, with_timeout,
 };
 
 /// Runs each async test function against one server, three servers, one in-memory node and three in-memory nodes.

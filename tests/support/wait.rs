@@ -29,6 +29,17 @@ pub(crate) async fn advance_clock(duration: Duration) {
     resume();
 }
 
+/// Awaits `future` while tokio's clock stands still, so that no timeout of the crate elapses on a slow machine.
+pub(crate) async fn with_frozen_clock<F: Future>(future: F) -> F::Output {
+    // A paused clock does not auto-advance while a blocking task runs.
+    let (_done, wait_until_done) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || wait_until_done.recv());
+    pause();
+    let output = future.await;
+    resume();
+    output
+}
+
 /// Awaits `future`. Panics after [`MAX_WAIT`].
 pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(MAX_WAIT, future).await.expect("the future must end in bounded time")

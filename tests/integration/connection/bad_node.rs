@@ -4,7 +4,9 @@ use futures_util::future::join_all;
 use redlatch::deadpool_redis::{Config, Runtime};
 use redlatch::{LockManager, Node};
 
-use crate::support::{Events, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, eventually, millis};
+use crate::support::{
+    Events, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, eventually, millis, with_frozen_clock,
+};
 
 /// How many requests a connection sends without waiting for replies.
 const MAX_IN_FLIGHT: u64 = 1_024;
@@ -62,8 +64,12 @@ async fn locks_released_before_slow_node_has_room_are_never_sent_to_it() {
     for third_node in [native, pool] {
         let setup = Setup::start(third_node).await;
         setup.proxy.hold_requests();
-        setup.cycle(32, MAX_IN_FLIGHT / 16).await;
-        let held = setup.manager.lock("held").await.unwrap();
+        // After 5 s of silence, the manager would check the connection and replace it.
+        let held = with_frozen_clock(async {
+            setup.cycle(32, MAX_IN_FLIGHT / 16).await;
+            setup.manager.lock("held").await.unwrap()
+        })
+        .await;
         setup.proxy.heal();
 
         // The node receives its commands in order, so the lock that is still held comes last.

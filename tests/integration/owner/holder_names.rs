@@ -187,7 +187,8 @@ async fn refusal_does_not_reveal_owner_token(fixture: Fixture) {
     let guard = manager.lock("k").ttl(secs(600)).holder("db1").await.unwrap();
     fixture.wait_until_set("k").await;
     let secret = guard.owner_token().as_str().rsplit('\u{1}').next().unwrap().to_owned();
-    let script = std::fs::read_to_string("src/protocol/lua/acquire.lua").unwrap();
+    let read = |name| std::fs::read_to_string(format!("src/protocol/lua/{name}.lua")).unwrap();
+    let script = ["turn", "holder", "acquire"].map(read).concat();
     for server in fixture.servers() {
         let args = ["EVAL", &script, "2", "k", "{k}:fence", "us", "9000", "1", "9000", "", "7"];
         let (_request, code, left, hash, name): (String, i64, i64, String, String) =
