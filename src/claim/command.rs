@@ -26,7 +26,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// The identity for a command that applies to the key, whoever holds it.
+    /// The identity for a command that applies to the key regardless of its owner.
     pub(crate) fn without_owner(key: Arc<Key>) -> Self {
         Self { key, owner: OwnerToken::from_stored(b""), attempt_id: AttemptId::EMPTY }
     }

@@ -70,7 +70,7 @@ impl Connection {
         {
             // A successful release proves that the script is cached, except in a cluster, where each server has its own
             // cache.
-            *pipeline.is_release_script_loaded(&release.claim.identity.key) |= is_single_server;
+            *pipeline.release_script_loaded_mut(&release.claim.identity.key) |= is_single_server;
             pipeline.can_publish &= !replies.iter().flatten().any(is_publish_denied);
         }
         let OutgoingRequest::Command(claim_cmd) = request else { return None };

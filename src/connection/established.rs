@@ -246,7 +246,7 @@ impl Connection {
             // Send the script's text instead of its hash until the server has run the script. A retry after NOSCRIPT
             // would let later commands overtake the release.
             Command::Release { .. }
-                if !*pipeline.is_release_script_loaded(&claim_cmd.claim.identity.key) =>
+                if !*pipeline.release_script_loaded_mut(&claim_cmd.claim.identity.key) =>
             {
                 Encoding::Eval
             }

@@ -193,8 +193,8 @@ impl Pipeline {
         self.debug_assert_invariants();
     }
 
-    /// Whether the server has cached the script that releases a lock on `key`.
-    pub(super) fn is_release_script_loaded(&mut self, key: &Key) -> &mut bool {
+    /// The flag that records whether the server has cached the script that releases a lock on `key`.
+    pub(super) fn release_script_loaded_mut(&mut self, key: &Key) -> &mut bool {
         &mut self.release_scripts_loaded[usize::from(key.is_shared)]
     }
 

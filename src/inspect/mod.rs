@@ -229,11 +229,10 @@ impl LockStatus {
     #[must_use]
     pub fn is_foreign(&self) -> bool {
         // A caller-supplied owner token can have any form, but its lock is marked as held beside the fencing counter.
-        let is_marked_held = |vote: &NodeVote| vote.state.as_ref().is_ok_and(|state| state.is_held);
         self.readers.is_empty()
             && self.holder.as_ref().is_some_and(|Holder { value, .. }| {
                 let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(value));
-                !value.is_own_format() && !votes.any(is_marked_held)
+                !value.is_own_format() && !votes.any(NodeVote::is_marked_held)
             })
     }
 
@@ -346,6 +345,11 @@ impl NodeVote {
         let KeyState { value, attempt_id: id, token, .. } = self.state.as_ref().ok()?;
         let value = value.clone().filter(|value| value.mark().is_some())?;
         Some((value, *id, *token))
+    }
+
+    /// Whether the node has recorded, beside the fencing counter, that the lock's attempt succeeded.
+    fn is_marked_held(&self) -> bool {
+        self.state.as_ref().is_ok_and(|state| state.is_held)
     }
 
     /// Returns the raw value of the key, including any mark. Returns `None` for a shared lock.

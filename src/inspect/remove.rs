@@ -46,8 +46,8 @@ pub(crate) async fn release_by_owner(
     let attempt_id = find_attempt(engine, &key, &status, owner)?;
     let identity = Identity { key, owner: owner.clone(), attempt_id };
     // The counter is this lock's token only if the lock has written it.
-    let is_marked_held = |vote: &NodeVote| vote.state.as_ref().is_ok_and(|state| state.is_held);
-    let is_fenced = status.votes().iter().any(is_marked_held) || status.taken_at().is_some();
+    let is_fenced =
+        status.votes().iter().any(NodeVote::is_marked_held) || status.taken_at().is_some();
     let token = status.fencing_token().filter(|_| is_fenced);
     let release_id = token.map_or_else(|| hashed_release_id(&identity), u64::from);
     release_on_majority(engine, &identity, release_id).await

@@ -5,11 +5,10 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redlatch::{
-    Error, LockGuard, LockManager, LockRequest, Node, OwnerToken, Result, deadpool_redis,
-};
+use redlatch::{Error, LockGuard, LockManager, LockRequest, OwnerToken, Result};
 use tokio::task::JoinHandle;
 
+use super::queue::pooled;
 use crate::support::{
     Fixture, Proxy, Record, Server, Trace, eventually, millis, on_servers, secs, with_timeout,
 };
@@ -319,11 +318,6 @@ fn set_foreign_locks(fixture: &Fixture, keys: &[&str]) {
             .iter()
             .for_each(|server| assert!(server.foreign_lock(key, "other", secs(600))));
     }
-}
-
-fn pooled(server: &Server) -> Node {
-    let config = deadpool_redis::Config::from_url(server.url());
-    config.create_pool(None).expect("the URL is valid").into()
 }
 
 fn command(fixture: &Fixture, args: &[&str]) {

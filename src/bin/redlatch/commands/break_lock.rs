@@ -18,8 +18,8 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{printable, shell_quote},
-        holder::{self, HoldState, HolderInfo},
+        format::{join_first, printable, shell_quote},
+        holder::HolderInfo,
         readers::{self, ReaderInfo},
     },
 };
@@ -57,11 +57,9 @@ pub(super) async fn break_lock(
         }
         Some(ticket) => adopt_and_release(ticket, manager).await?,
     };
-    let label =
-        |token| holder::format_label(status.holder(), token, HoldState::from_status(&status));
-    let held_by = status.owner_token().map(label);
-    let readers = readers::from_status(&status);
-    let may_be_data = HolderInfo::from_status(&status).is_some_and(|holder| holder.may_be_data());
+    let holder = HolderInfo::from_status(&status).unwrap_or_default();
+    let may_be_data = holder.may_be_data();
+    let HolderInfo { held_by, readers, .. } = holder;
     let permits = match outcome {
         Outcome::NotHeld => {
             held_permits(key, manager).await.into_iter().map(|(key, _)| key).collect()
@@ -164,7 +162,7 @@ impl Display for Report {
                 Some(first) => write!(
                     f,
                     "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one: redlatch break {}",
-                    format_permits(&self.permits),
+                    printable(&join_first(&self.permits, MAX_LISTED_PERMITS)),
                     shell_quote(first)
                 ),
                 None => write!(f, "{key} is free: there is nothing to break"),
@@ -182,13 +180,6 @@ impl Display for Report {
             ),
         }
     }
-}
-
-/// Formats the first `MAX_LISTED_PERMITS` keys, and the number of the others.
-fn format_permits(keys: &[String]) -> String {
-    let (listed, omitted) = keys.split_at(keys.len().min(MAX_LISTED_PERMITS));
-    let listed = printable(&listed.join(", "));
-    if omitted.is_empty() { listed } else { format!("{listed} and {} more", omitted.len()) }
 }
 
 /// Prompts for confirmation. Fails if stdin is not a terminal.

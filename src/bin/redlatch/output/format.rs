@@ -45,6 +45,15 @@ pub(crate) fn exact_duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_millis(millis(duration))).to_string()
 }
 
+/// Joins the first `limit` items with commas, and counts the rest: `a, b and 3 more`.
+pub(crate) fn join_first(items: &[impl AsRef<str>], limit: usize) -> String {
+    let shown: Vec<_> = items.iter().take(limit).map(AsRef::as_ref).collect();
+    match items.len() - shown.len() {
+        0 => shown.join(", "),
+        omitted => format!("{} and {omitted} more", shown.join(", ")),
+    }
+}
+
 /// Quotes a word for a POSIX shell, if necessary.
 pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);

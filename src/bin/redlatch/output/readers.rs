@@ -4,7 +4,7 @@ use redlatch::LockStatus;
 use serde::Serialize;
 
 use super::{
-    format::millis,
+    format::{join_first, millis},
     holder::{HoldState, format_label},
 };
 
@@ -41,11 +41,7 @@ pub(crate) fn format_count(count: usize) -> String {
 
 /// Formats `anna, bert`, or `a, b, c, d, e and 995 more`.
 pub(crate) fn format_names(names: &[impl AsRef<str>]) -> String {
-    let shown: Vec<_> = names.iter().take(MAX_NAMES_PER_LINE).map(AsRef::as_ref).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        omitted => format!("{} and {omitted} more", shown.join(", ")),
-    }
+    join_first(names, MAX_NAMES_PER_LINE)
 }
 
 /// Like [`format_names`], for the names of `readers`.
