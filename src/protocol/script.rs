@@ -2,15 +2,16 @@
 
 use std::sync::LazyLock;
 
-/// The functions that the scripts which acquire have in common.
-const PRELUDE: &str = concat!(include_str!("lua/turn.lua"), include_str!("lua/holder.lua"));
+// The functions that several scripts have in common.
+const TURN: &str = include_str!("lua/turn.lua");
+const HOLDER: &str = include_str!("lua/holder.lua");
 
 pub(super) static ACQUIRE: LazyLock<Script> =
-    LazyLock::new(|| Script::new(&[PRELUDE, include_str!("lua/acquire.lua")].concat()));
+    LazyLock::new(|| Script::new(&[TURN, HOLDER, include_str!("lua/acquire.lua")].concat()));
 pub(super) static SHARED: LazyLock<Script> =
-    LazyLock::new(|| Script::new(&[PRELUDE, include_str!("lua/shared.lua")].concat()));
+    LazyLock::new(|| Script::new(&[TURN, HOLDER, include_str!("lua/shared.lua")].concat()));
 pub(super) static TOUCH: LazyLock<Script> =
-    LazyLock::new(|| Script::new(include_str!("lua/touch.lua")));
+    LazyLock::new(|| Script::new(&[HOLDER, include_str!("lua/touch.lua")].concat()));
 pub(super) static RELEASE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("lua/release.lua")));
 pub(super) static INSPECT: LazyLock<Script> =

@@ -1,4 +1,4 @@
--- Describes the lock that blocks a request. This file is prepended to the scripts that acquire.
+-- Describes the lock that blocks a request. This file is prepended to the scripts that acquire or extend.
 
 -- Returns the reply code of the refusal, a hash that identifies the lock, and its holder's name if it has one. `value` is
 -- the value of the lock's key, and `id` and `state` are those in its fence.

@@ -13,17 +13,15 @@
 -- Replies:
 --   {request ID, OURS, counter, ttl}              the lock is this attempt's
 --   {request ID, RESTORED, counter}               the key was missing and has been recreated
---   {request ID, OTHER_OWNER, pttl, hash, name}   held by another owner; see acquire.lua
---   {request ID, SAME_OWNER, pttl, hash}          held by another attempt of this owner
+--   {request ID, conflict, pttl, hash, name}      OTHER_OWNER, SAME_OWNER, FOREIGN or DONE; see acquire.lua
 --   {request ID, GONE}                            there is no lock
 --   {request ID, ATTEMPT_ENDED}                   this attempt has already been released
 
-local OTHER_OWNER, RESTORED, OURS, SAME_OWNER, GONE, ATTEMPT_ENDED = 0, 1, 2, 6, -1, -2
+local RESTORED, OURS, GONE, ATTEMPT_ENDED = 1, 2, -1, -2
 -- See acquire.lua.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local STATE_HELD, STATE_ENDED = 'h', 'x'
 local MAX_TOKEN = 9e15
-local MAX_VALUE_LENGTH = 255
 
 -- Redis 6 with `lua-replicate-commands no` runs scripts on its replicas too, and so forbids writes after PTTL, whose result
 -- differs there. This makes it replicate the writes instead, as later versions always do.
@@ -53,12 +51,7 @@ if value == owner and id == attempt_id then
 elseif id == attempt_id and id ~= '' and state == STATE_ENDED then
   return {request_id, ATTEMPT_ENDED}
 elseif value then
-  local conflict = value == owner and SAME_OWNER or OTHER_OWNER
-  local hash = string.sub(redis.sha1hex(value .. ' ' .. id), 1, 8)
-  local name
-  if #value <= MAX_VALUE_LENGTH then
-    name = string.match(value, '^\1?([^/%c]+)/\1' .. string.rep('[%da-f]', 32) .. '$')
-  end
+  local conflict, hash, name = describe_holder(value, owner, id, state)
   return {request_id, conflict, redis.call('PTTL', lock_key), hash, name}
 elseif mode == 'heal' then
   redis.call('SET', lock_key, owner, 'PX', ttl_text)
