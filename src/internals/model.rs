@@ -28,6 +28,7 @@ use crate::{
         options::{ClaimOptions, Origin},
     },
     node::memory::keyspace::{Keyspace, LockTarget},
+    protocol::Delivery,
     rt::clock,
     types::{
         attempt_id::AttemptId,
@@ -364,5 +365,6 @@ fn lock_target(owner: &OwnerToken, id: AttemptId) -> LockTarget<'_> {
         owner,
         id,
         is_shared: false,
+        delivery: Delivery::AtMostOnce,
     }
 }

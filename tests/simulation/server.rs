@@ -25,7 +25,7 @@ use super::{
 use crate::{
     claim::command::{Command, Conflict, KeepMarked, Notice, Precedence, Response, TouchMode},
     node::memory::keyspace::{Keyspace, LockTarget},
-    protocol::{message::RECHECK, scripts},
+    protocol::{Delivery, message::RECHECK, scripts},
     rt::lock,
     types::{
         attempt_id::AttemptId,
@@ -81,6 +81,7 @@ struct Call {
     fence: Option<String>,
     has_turn_key: bool,
     is_shared: bool,
+    delivery: Delivery,
     retention: Duration,
     owner: OwnerToken,
     id: AttemptId,
@@ -136,6 +137,7 @@ impl Server {
                 owner: &owner,
                 id: AttemptId::EMPTY,
                 is_shared: false,
+                delivery: Delivery::AtMostOnce,
             };
             let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
             let acquire = Command::Acquire {
@@ -228,6 +230,7 @@ impl Server {
             owner,
             id: call.id,
             is_shared: call.is_shared,
+            delivery: call.delivery,
         };
         let before = (call.is_shared || self.has_readers(key)).then(|| self.leases(key));
         let (response, notice) = lock(&self.state).keyspace.execute(target, *command, self.now());
@@ -378,6 +381,7 @@ fn parse_set(args: &[Vec<u8>]) -> Option<Call> {
         fence: None,
         has_turn_key: false,
         is_shared: false,
+        delivery: Delivery::AtMostOnce,
         retention: Duration::ZERO,
         owner: OwnerToken::from_stored(&args[2]),
         id: AttemptId::EMPTY,
@@ -410,6 +414,7 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
         }
         _ => {}
     }
+    let may_repeat = command.is_release() && argv(6).is_some_and(|text| text == "again");
     let fence = (keys > 1).then(|| text(args, 4)).flatten();
     let retention = argv(3).filter(|_| command.may_set_key()).and_then(|ms| ms.parse().ok());
     let retention = Duration::from_millis(retention.unwrap_or_default());
@@ -421,6 +426,7 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
         fence,
         has_turn_key: keys > 2,
         is_shared,
+        delivery: if may_repeat { Delivery::AtLeastOnce } else { Delivery::AtMostOnce },
         retention,
         owner,
         id,
@@ -458,8 +464,9 @@ fn parse_command(
             Command::Touch { ttl: time(1).filter(|ttl| !ttl.is_zero()), token: number(2)?, mode }
         }
         2 => {
-            // The notice of a kept key has no release ID.
+            // The notice of a kept key has no release ID, but the options have it.
             let release_id = argv(2)?.split(' ').next().and_then(|token| token.parse().ok());
+            let release_id = release_id.or_else(|| number(4));
             let announced = (!argv(1)?.is_empty()).then(|| release_id.unwrap_or_default());
             let mark = [Mark::Kept, Mark::Done]
                 .into_iter()

@@ -18,6 +18,7 @@ use crate::{
         Command, Conflict, Identity, KeepMarked, KeyState, Notice, Precedence, ReleaseReply,
         Response, TouchMode,
     },
+    protocol::Delivery,
     types::{
         attempt_id::AttemptId,
         token::{Mark, OwnerToken},
@@ -38,6 +39,8 @@ pub(crate) struct LockTarget<'a> {
     pub(crate) id: AttemptId,
     /// Whether the command is a reader's.
     pub(crate) is_shared: bool,
+    /// Whether the connection may send the command twice. A repeated release then succeeds again.
+    pub(crate) delivery: Delivery,
 }
 
 impl<'a> LockTarget<'a> {
@@ -54,6 +57,7 @@ impl<'a> LockTarget<'a> {
             owner,
             id: *id,
             is_shared: key.is_shared,
+            delivery: Delivery::AtMostOnce,
         }
     }
 }
@@ -76,9 +80,26 @@ struct StoredFence {
     counter: u64,
     id: AttemptId,
     state: AttemptState,
+    /// The leading zero, which shows that a waiter may have the turn.
+    has_turn_flag: bool,
 }
 
-/// Progress of an attempt. It is ignored for generated owner tokens, whose attempt ID is empty.
+impl StoredFence {
+    /// What a missing fence counts as.
+    const EMPTY: Self = Self {
+        counter: 0,
+        id: AttemptId::EMPTY,
+        state: AttemptState::Started,
+        has_turn_flag: false,
+    };
+
+    /// Whether `id` is the last attempt recorded for the key, and has been released.
+    fn records_end_of(self, id: AttemptId) -> bool {
+        self.id == id && self.state == AttemptState::Ended
+    }
+}
+
+/// Progress of an attempt. For a generated owner token, whose attempt ID is empty, only a repeated release reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AttemptState {
     /// This node has granted the lock, but the attempt may still fail to get a majority.
@@ -115,16 +136,13 @@ impl Keyspace {
             Command::Touch { ttl, token, mode } => {
                 (self.touch(target, ttl, token, mode, now), None)
             }
-            Command::Release { keep_marked: keep, .. } => {
-                let reply = self.release(target, keep, now);
-                (
-                    Response::Released(reply),
-                    command.notice().filter(|_| reply == ReleaseReply::Deleted),
-                )
+            Command::Release { release_id, keep_marked } => {
+                let (reply, has_freed) = self.release(target, release_id, keep_marked, now);
+                (Response::Released(reply), command.notice().filter(|_| has_freed))
             }
             Command::Inspect => (Response::Inspected(self.inspect(target, now)), None),
             Command::LeaveTurn { since } => {
-                let had_turn = self.turns.leave(target.lock_name, since, now);
+                let had_turn = self.leave_turn(target, since, now);
                 let value = self.locks.get(target.lock_name).map(|(value, _)| value);
                 let is_open = value.is_none_or(OwnerToken::is_reader_list);
                 (Response::LeftTurn, command.notice().filter(|_| had_turn && is_open))
@@ -133,7 +151,7 @@ impl Keyspace {
     }
 
     /// Deletes the lock or counter with this name.
-    #[cfg(any(feature = "test-util", feature = "model"))]
+    #[cfg(any(test, feature = "test-util", feature = "model"))]
     pub(crate) fn remove_key(&mut self, name: &str) {
         self.locks.remove(name);
         self.fences.remove(name);
@@ -169,24 +187,29 @@ impl Keyspace {
         now: Instant,
     ) -> Response {
         let StoredFence { counter, .. } = self.fence(target);
-        if self.has_ended(target) {
-            return Response::ReleasedByOtherGuard;
-        }
         if self.locks.contains_key(target.lock_name) {
             let is_retry =
                 self.is_same_attempt(target) && (counter > 0 || target.fence_name.is_none());
             return if is_retry {
                 Response::Granted { token: counter }
             } else {
-                let has_turn = self.turns.take(target, precedence, now);
-                self.build_refusal(target, has_turn, now)
+                self.refuse_acquire(target, precedence, now)
             };
         }
-        if let Some(remaining) = self.turns.check(target, precedence, true, now) {
-            return refusal_without_holder(Conflict::Yielded, "turn", remaining);
+        if self.has_ended(target) {
+            return Response::ReleasedByOtherGuard;
         }
+        let has_turn_flag = match self.check_turn(target, precedence, now) {
+            Ok(has_turn_flag) => has_turn_flag,
+            Err(refusal) => return refusal,
+        };
         let token = target.fence_name.map_or(0, |_| proposal.max(counter + 1));
-        let fence = StoredFence { counter: token, id: target.id, state: AttemptState::Started };
+        let fence = StoredFence {
+            counter: token,
+            id: target.id,
+            state: AttemptState::Started,
+            has_turn_flag,
+        };
         self.store_lock(target, ttl, fence, now + target.retention, now);
         Response::Granted { token }
     }
@@ -211,7 +234,7 @@ impl Keyspace {
                 None
             }
             None => return Response::Gone,
-            Some(_) => return self.build_refusal(target, false, now),
+            Some(_) => return self.build_refusal(target, now),
         };
         let remaining = held_until.unwrap_or(now) - now;
         if mode == TouchMode::Adopt && fence.counter != held_token {
@@ -230,33 +253,59 @@ impl Keyspace {
     }
 
     /// Deletes the key if it belongs to the attempt. With `keep`, marks the key and gives it a new expiry instead.
+    /// Returns the reply, and whether this command ended the lock, which a repeated release does not.
     fn release(
         &mut self,
         target: LockTarget<'_>,
+        release_id: Option<u64>,
         keep: Option<KeepMarked>,
         now: Instant,
-    ) -> ReleaseReply {
-        let StoredFence { counter, .. } = self.fence(target);
-        let is_same_attempt = self.is_same_attempt(target);
-        let already_done = self.is_marked_done(target);
-        match (self.locks.get_mut(target.lock_name), keep) {
-            (Some(_), Some(keep)) if already_done && keep.mark == Mark::Done => {
-                return ReleaseReply::Deleted;
+    ) -> (ReleaseReply, bool) {
+        let fence = self.fence(target);
+        let counter = fence.counter;
+        let may_repeat = release_id.is_some() && target.delivery == Delivery::AtLeastOnce;
+        let is_chosen_owner = !target.id.is_empty();
+        // The end of an attempt is recognized by its ID, or else by its token.
+        let can_record_end = is_chosen_owner || may_repeat && release_id == Some(counter);
+
+        if self.is_same_attempt(target) {
+            match keep {
+                Some(KeepMarked { duration, mark }) => {
+                    let expiry = now + Duration::from_millis(ceil_millis(duration));
+                    self.locks
+                        .insert(target.lock_name.to_owned(), (target.owner.marked(mark), expiry))
+                }
+                None => self.locks.remove(target.lock_name),
+            };
+            if can_record_end {
+                self.record_end(target);
             }
-            (Some(_), _) if !is_same_attempt => return ReleaseReply::NotOurs { counter },
-            (Some((value, expiry)), Some(KeepMarked { duration, mark })) => {
-                let new_expiry = now + Duration::from_millis(ceil_millis(duration));
-                (*value, *expiry) = (target.owner.marked(mark), new_expiry);
-            }
-            (found, _) => drop(found.is_some().then(|| self.locks.remove(target.lock_name))),
+            return (ReleaseReply::Deleted, true);
         }
-        if let Some((fence, _)) = target.fence_name.and_then(|fence| self.fences.get_mut(fence))
-            && !target.id.is_empty()
-        {
-            fence.id = target.id;
-            fence.state = AttemptState::Ended;
+        if let Some((value, _)) = self.locks.get(target.lock_name) {
+            let sets_done = keep.is_some_and(|keep| keep.mark == Mark::Done);
+            let is_repeated = sets_done && *value == target.owner.marked(Mark::Done)
+                || may_repeat && *value == target.owner.marked(Mark::Kept);
+            let is_ours = is_repeated && fence.id == target.id;
+            return (
+                if is_ours { ReleaseReply::Deleted } else { ReleaseReply::NotOurs { counter } },
+                false,
+            );
         }
-        if is_same_attempt { ReleaseReply::Deleted } else { ReleaseReply::Gone { counter } }
+        if may_repeat && can_record_end && fence.records_end_of(target.id) {
+            return (ReleaseReply::Deleted, false);
+        }
+        if is_chosen_owner {
+            self.record_end(target);
+        }
+        (ReleaseReply::Gone { counter }, false)
+    }
+
+    /// Records in the fence, if there is one, that the attempt has ended.
+    fn record_end(&mut self, target: LockTarget<'_>) {
+        if let Some((fence, _)) = self.fence_mut(target) {
+            (fence.id, fence.state) = (target.id, AttemptState::Ended);
+        }
     }
 
     fn inspect(&self, target: LockTarget<'_>, now: Instant) -> KeyState {
@@ -316,48 +365,43 @@ impl Keyspace {
         found.is_some_and(|(value, _)| value == target.owner) && self.fence(target).id == target.id
     }
 
-    /// Whether the attempt of `target` has marked the key as done.
-    fn is_marked_done(&self, target: LockTarget<'_>) -> bool {
-        let done = target.owner.marked(Mark::Done);
-        let found = self.locks.get(target.lock_name);
-        found.is_some_and(|(value, _)| *value == done) && self.fence(target).id == target.id
-    }
-
-    /// Whether the attempt of `target` is the last one recorded for this key, and has been released.
+    /// Whether the fence refuses the late commands of this attempt. Only an attempt with an ID can be recognized.
     fn has_ended(&self, target: LockTarget<'_>) -> bool {
-        let fence = self.fence(target);
-        fence.id == target.id && !fence.id.is_empty() && fence.state == AttemptState::Ended
+        !target.id.is_empty() && self.fence(target).records_end_of(target.id)
     }
 
-    /// Builds the refusal that describes the current holder. No other library can use an in-memory node, so the holder
-    /// is never [`Conflict::Foreign`].
-    fn build_refusal(&self, target: LockTarget<'_>, has_turn: bool, now: Instant) -> Response {
-        let id = self.fence(target).id.to_hex();
-        self.locks.get(target.lock_name).map_or(Response::Gone, |(value, expiry)| {
-            Response::Refused {
-                expires_in: Some(*expiry - now),
-                // Each node has its own list of readers, and all of them count as one lock.
-                lock_id: if value.is_reader_list() {
-                    "readers".to_owned()
-                } else {
-                    [value.as_str(), " ", &id].concat()
-                },
-                holder_name: value.holder().map(str::to_owned),
-                conflict: match value.mark() {
-                    _ if value == target.owner => Conflict::SameOwner,
-                    Some(Mark::Done) => Conflict::Done,
-                    _ if has_turn => Conflict::HasTurn,
-                    _ => Conflict::OtherOwner,
-                },
-            }
-        })
+    /// Builds the refusal that describes the current holder, as `describe_holder` in `protocol/lua/holder.lua` does.
+    fn build_refusal(&self, target: LockTarget<'_>, now: Instant) -> Response {
+        let Some((value, expiry)) = self.locks.get(target.lock_name) else { return Response::Gone };
+        let StoredFence { id, state, .. } = self.fence(target);
+        // Without its ID in the fence, the lock of a chosen owner looks like that of another library.
+        let is_chosen = !id.is_empty() && state != AttemptState::Ended;
+        Response::Refused {
+            expires_in: Some(*expiry - now),
+            // Each node has its own list of readers, and all of them count as one lock.
+            lock_id: if value.is_reader_list() {
+                "readers".to_owned()
+            } else {
+                [value.as_str(), " ", &id.to_hex()].concat()
+            },
+            holder_name: value.holder().map(str::to_owned),
+            conflict: match value.mark() {
+                _ if value == target.owner => Conflict::SameOwner,
+                Some(Mark::Done) => Conflict::Done,
+                _ if is_chosen || value.is_own_format() => Conflict::OtherOwner,
+                _ => Conflict::Foreign,
+            },
+        }
     }
 
     /// Returns the lock's fencing counter, or a counter of zero if there is none.
     fn fence(&self, target: LockTarget<'_>) -> StoredFence {
-        let empty = StoredFence { counter: 0, id: AttemptId::EMPTY, state: AttemptState::Started };
         let found = target.fence_name.and_then(|fence| self.fences.get(fence));
-        found.map_or(empty, |(fence, _)| *fence)
+        found.map_or(StoredFence::EMPTY, |(fence, _)| *fence)
+    }
+
+    fn fence_mut(&mut self, target: LockTarget<'_>) -> Option<&mut (StoredFence, Instant)> {
+        self.fences.get_mut(target.fence_name?)
     }
 
     /// Removes this lock and this counter if they have expired.

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{AttemptState, Keyspace, LockTarget, StoredFence, refusal_without_holder};
+use super::{Keyspace, LockTarget, StoredFence, refusal_without_holder};
 use crate::{
     claim::command::{Command, Conflict, Notice, Precedence, ReleaseReply, Response, TouchMode},
     types::{
-        attempt_id::AttemptId,
         readers::{Reader, ReaderList},
         validity::ceil_millis,
     },
@@ -25,6 +24,8 @@ struct OpenList {
     own_end: Option<Duration>,
     /// The time from which the ends are counted.
     created_at: Instant,
+    /// The flag to write to the fence.
+    has_turn_flag: bool,
 }
 
 impl OpenList {
@@ -45,9 +46,8 @@ impl Keyspace {
         precedence: Precedence,
         now: Instant,
     ) -> Response {
-        let Some(list) = self.open_list(target, now) else {
-            let has_turn = self.turns.take(target, precedence, now);
-            return self.build_refusal(target, has_turn, now);
+        let Some(mut list) = self.open_list(target, now) else {
+            return self.refuse_acquire(target, precedence, now);
         };
         // An acquire that arrives twice does not extend the lease.
         let ttl = if list.own_end.is_some() { Duration::ZERO } else { ttl };
@@ -55,9 +55,9 @@ impl Keyspace {
             if let Some(refusal) = list.refuse_if_full(now) {
                 return refusal;
             }
-            let is_free = !self.locks.contains_key(target.lock_name);
-            if let Some(remaining) = self.turns.check(target, precedence, is_free, now) {
-                return refusal_without_holder(Conflict::Yielded, "turn", remaining);
+            match self.check_turn(target, precedence, now) {
+                Ok(has_turn_flag) => list.has_turn_flag = has_turn_flag,
+                Err(refusal) => return refusal,
             }
         }
         Response::Granted { token: self.store_reader(target, list, ttl, proposal, now) }
@@ -73,7 +73,7 @@ impl Keyspace {
         now: Instant,
     ) -> Response {
         let Some(mut list) = self.open_list(target, now) else {
-            return self.build_refusal(target, false, now);
+            return self.build_refusal(target, now);
         };
         match (list.own_end, mode) {
             (Some(_), _) => {
@@ -97,10 +97,15 @@ impl Keyspace {
         now: Instant,
     ) -> (ReleaseReply, Option<Notice>) {
         let counter = self.fence(target).counter;
-        let Some(OpenList { others, own_end, created_at }) = self.open_list(target, now) else {
+        let Some(OpenList { others, own_end, created_at, .. }) = self.open_list(target, now) else {
             return (ReleaseReply::NotOurs { counter }, None);
         };
         let Some(own_end) = own_end else { return (ReleaseReply::Gone { counter }, None) };
+        // The script extends the fence past the list's expiry, because a full server needs a write before its SET.
+        let list_expiry = created_at + others.last_end().max(own_end);
+        if let Some((_, expiry)) = self.fence_mut(target) {
+            *expiry = (*expiry).max(list_expiry + Duration::from_millis(1));
+        }
         if others.readers.is_empty() {
             self.locks.remove(target.lock_name);
             return (ReleaseReply::Deleted, release.notice());
@@ -113,23 +118,24 @@ impl Keyspace {
 
     /// Reads the list, which is empty if the key does not exist. Returns `None` if the key holds an exclusive lock.
     fn open_list(&self, target: LockTarget<'_>, now: Instant) -> Option<OpenList> {
+        let StoredFence { counter, has_turn_flag, .. } = self.fence(target);
         let Some((value, expiry)) = self.locks.get(target.lock_name) else {
-            let others = ReaderList { floor: self.fence(target).counter, readers: Vec::new() };
-            return Some(OpenList { others, own_end: None, created_at: now });
+            let others = ReaderList { floor: counter, readers: Vec::new() };
+            return Some(OpenList { others, own_end: None, created_at: now, has_turn_flag });
         };
         let mut others = ReaderList::parse(value)?;
         let created_at = expiry.checked_sub(others.last_end())?;
         others.readers.retain(|reader| created_at + reader.end > now);
         let own_index = others.readers.iter().position(|reader| reader.owner == *target.owner);
         let own_end = own_index.map(|index| others.readers.remove(index).end);
-        Some(OpenList { others, own_end, created_at })
+        Some(OpenList { others, own_end, created_at, has_turn_flag })
     }
 
     /// Gives the reader a lease of at least `ttl`, and raises the counter. Returns the token that this node reports.
     fn store_reader(
         &mut self,
         target: LockTarget<'_>,
-        OpenList { others: mut list, own_end, created_at }: OpenList,
+        OpenList { others: mut list, own_end, created_at, has_turn_flag }: OpenList,
         ttl: Duration,
         min_token: u64,
         now: Instant,
@@ -142,7 +148,7 @@ impl Keyspace {
         // The floor and not the counter, so that other readers cannot change what this node reports.
         let token = min_token.max(list.floor + 1);
         let counter = self.fence(target).counter.max(token);
-        let fence = StoredFence { counter, id: AttemptId::EMPTY, state: AttemptState::Started };
+        let fence = StoredFence { counter, has_turn_flag, ..StoredFence::EMPTY };
         let lock = (list.to_value(), created_at + list.last_end());
         self.store(target, lock, (fence, self.extended_fence_expiry(target, now)), now);
         token

@@ -22,6 +22,7 @@ fn token(keyspace: &mut Keyspace, proposal: Duration, now: Instant) -> u64 {
         owner: &owner,
         id,
         is_shared: false,
+        delivery: Delivery::AtMostOnce,
     };
     let proposal = u64::try_from(proposal.as_micros()).unwrap();
     let ttl = Duration::from_secs(30);

@@ -60,11 +60,23 @@ impl Server {
         redis::cmd("FLUSHALL").exec(&mut self.connection).unwrap();
     }
 
+    /// The value of a key and when it expires, unless it is absent at the time `now_ms`.
+    pub(super) fn get(&mut self, name: &str, now_ms: u64) -> Option<(String, u64)> {
+        let (value, expiry): (Option<String>, Option<u64>) =
+            redis::pipe().get(name).hget("expiries", name).query(&mut self.connection).unwrap();
+        value.zip(expiry).filter(|(_, expiry)| *expiry > now_ms)
+    }
+
+    pub(super) fn remove_key(&mut self, name: &str) {
+        redis::cmd("DEL").arg(name).exec(&mut self.connection).unwrap();
+    }
+
     /// Executes a command at the time `now_ms`. Like a connection, repeats it with the turn key if necessary.
     pub(super) fn execute(
         &mut self,
         identity: &Identity,
         command: Command,
+        delivery: Delivery,
         now_ms: u64,
         mutation: Option<Mutation>,
     ) -> (Response, Option<Notice>) {
@@ -73,7 +85,7 @@ impl Server {
             identity,
             encoding: Encoding::Eval,
             turn_key: TurnKey::for_command(command, false),
-            route: Route { delivery: Delivery::AtMostOnce, database: None, can_publish: true },
+            route: Route { delivery, database: None, can_publish: true },
             request_id: RequestId::random(),
         };
         loop {
