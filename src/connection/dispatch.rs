@@ -18,7 +18,7 @@ use super::{
     pipeline::{FailureScope, InFlightRequest, NextTimeout, Pipeline, ReplyMismatch},
 };
 use crate::{
-    claim::command::{Command, Outcome},
+    claim::command::{Command, Outcome, Response},
     protocol::{
         TurnKey,
         decode::{decode, is_publish_denied},
@@ -150,6 +150,14 @@ impl Connection {
             return;
         }
         let outcome = outcome.unwrap_or_else(|| self.decode_outcome(claim_cmd.command(), reply));
+        // The cluster client resends a command by itself, so this grant may have run after the claim's release.
+        let may_follow_release = !self.connection_id.is_single_server
+            && matches!(outcome, Outcome::Replied(Response::Granted { .. }))
+            && claim_cmd.claim.is_withdrawn();
+        if may_follow_release {
+            let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
+            deferred.claims.push((claim_cmd.claim.clone(), wakeups));
+        }
         let wakeups = claim_cmd.claim.record_outcome(
             self.context.index,
             claim_cmd.round_command,

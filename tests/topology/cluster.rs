@@ -357,6 +357,29 @@ async fn resent_acquire_with_chosen_owner_grants_once() {
     assert_eq!(cluster.get("k"), None);
 }
 
+/// redis-rs resends a command after two node timeouts, behind the commands that were sent meanwhile.
+#[tokio::test]
+async fn acquire_resent_after_its_release_leaves_no_key() {
+    let (cluster, others) = (Cluster::with_masters(1), Server::start_many(2));
+    let nodes = others.iter().map(|server| Node::open(server.url()).unwrap());
+    let builder = LockManager::quorum(nodes.chain([cluster.node()]));
+    let manager = builder.ttl(secs(600)).node_timeout(secs(2)).build().unwrap();
+    let server = cluster.master_for("k");
+    // This connects, and makes the server cache the script.
+    let _other = with_timeout(manager.lock("other").acquire()).await.unwrap();
+    eventually("the cluster has the key", async || cluster.get("other").is_some()).await;
+    server.reset_calls();
+    server.pause();
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
+    // The release is sent before the acquire is resent, and gets its reply in time, so it is not retried for a timeout.
+    tokio::time::sleep(millis(3_500)).await;
+    drop(guard);
+    tokio::time::sleep(secs(1)).await;
+    server.resume();
+    eventually("the acquire has run twice", async || server.calls("evalsha") >= 2).await;
+    eventually("the key is deleted", async || cluster.get("k").is_none()).await;
+}
+
 #[tokio::test]
 async fn resent_release_of_deleted_lock_reports_not_held() {
     let (cluster, proxy, manager) = cluster_behind_proxy();

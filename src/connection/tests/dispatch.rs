@@ -40,6 +40,27 @@ fn release_is_sent_as_text_until_server_has_run_script() {
 }
 
 #[test]
+fn grant_after_withdrawal_requires_another_release_only_on_cluster() {
+    for is_single_server in [SINGLE_SERVER, CLUSTER] {
+        let (connection, claim) = (driverless(is_single_server), claim());
+        send(&connection, command(&claim, ACQUIRE));
+        let mut pipeline = lock(&connection.pipeline);
+        let Some((seq, OutgoingRequest::Command(acquire))) = pipeline.start_next() else {
+            panic!("the command was not enqueued")
+        };
+        assert!(acquire.may_send());
+        drop(pipeline);
+        claim.withdraw();
+        exchange(&connection, command(&claim, RELEASE), RELEASED);
+        assert!(claim.nodes_to_release().is_empty());
+
+        let granted = Ok([Ok(Value::Okay)].into());
+        connection.on_replies(seq, granted, clock::now(), &mut Deferred::default()).unwrap();
+        assert_eq!(claim.nodes_to_release().is_empty(), is_single_server);
+    }
+}
+
+#[test]
 fn denied_publish_disables_publishing_on_connection() {
     let connection = driverless(SINGLE_SERVER);
     for (reply, can_publish) in [(RELEASED, true), (UNANNOUNCED, false), (RELEASED, false)] {
