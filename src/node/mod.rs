@@ -234,7 +234,9 @@ impl Node {
 
     #[cfg(test)]
     pub(crate) fn simulated(server: Arc<crate::simulation::Server>) -> Self {
-        Self::from_connector(Connector::Simulated(server))
+        let connector =
+            if server.is_cluster() { Connector::SimulatedCluster } else { Connector::Simulated };
+        Self::from_connector(connector(server))
     }
 
     fn from_connector(connector: Connector) -> Self {

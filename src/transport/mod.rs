@@ -46,7 +46,7 @@ use self::cluster::Cluster;
 use self::sentinel::Sentinel;
 use self::{auth::AuthConfig, diagnose::ConnectDiagnoser, redis_rs::RawConnection, url::Target};
 #[cfg(test)]
-use crate::simulation::Server;
+use crate::simulation::{Server, SimClusterConnection};
 use crate::{
     error::{Error, Result},
     protocol::error::Failure,
@@ -72,6 +72,8 @@ pub(crate) enum Connector {
     SentinelPool(deadpool_redis::sentinel::Pool),
     #[cfg(test)]
     Simulated(Arc<Server>),
+    #[cfg(test)]
+    SimulatedCluster(Arc<Server>),
 }
 
 /// A newly opened command connection.
@@ -161,6 +163,8 @@ impl Connector {
             Self::Sentinel(_) => Topology::Sentinel,
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
             Self::SentinelPool(_) => Topology::Sentinel,
+            #[cfg(test)]
+            Self::SimulatedCluster(_) => Topology::Cluster,
             _ => Topology::Standalone,
         }
     }
@@ -353,7 +357,7 @@ impl Connector {
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
             Self::SentinelPool(_) => "sentinel".to_owned(),
             #[cfg(test)]
-            Self::Simulated(server) => server.name.clone(),
+            Self::Simulated(server) | Self::SimulatedCluster(server) => server.name.clone(),
         }
     }
 
@@ -389,7 +393,9 @@ impl Connector {
                 Box::pin(sentinel.connect_for_pushes(on_push, node_timeout)).await
             }
             #[cfg(test)]
-            Self::Simulated(server) => Ok(server.connect_for_pushes(on_push).await?),
+            Self::Simulated(server) | Self::SimulatedCluster(server) => {
+                Ok(server.connect_for_pushes(on_push).await?)
+            }
             _ => Err(Failure::NotConnected),
         }
     }
@@ -445,6 +451,11 @@ impl Connector {
             #[cfg(test)]
             Self::Simulated(server) => {
                 Ok(RawConnection::from_simulated(server.connect(standalone::QUEUE_SIZE).await?))
+            }
+            #[cfg(test)]
+            Self::SimulatedCluster(server) => {
+                let cluster = SimClusterConnection::open(server, node_timeout).await?;
+                Ok(RawConnection::RedisRs(redis_rs::RedisRsConnection::SimulatedCluster(cluster)))
             }
         }?;
         Ok(Connected { connection, failover_watch: None })

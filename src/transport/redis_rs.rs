@@ -41,6 +41,8 @@ pub(crate) enum RedisRsConnection {
     Cluster(ClusterConnection),
     #[cfg(test)]
     Simulated(crate::simulation::SimConnection),
+    #[cfg(test)]
+    SimulatedCluster(crate::simulation::SimClusterConnection),
 }
 
 /// The reply to each command, or the connection error that prevented all replies.
@@ -76,6 +78,8 @@ impl RawConnection {
             Self::RedisRs(RedisRsConnection::Server(server)) => server.get_db(),
             #[cfg(test)]
             Self::RedisRs(RedisRsConnection::Simulated(server)) => server.get_db(),
+            #[cfg(test)]
+            Self::RedisRs(RedisRsConnection::SimulatedCluster(_)) => 0,
             #[cfg(feature = "cluster")]
             Self::RedisRs(RedisRsConnection::Cluster(cluster)) => cluster.get_db(),
         }
@@ -85,6 +89,8 @@ impl RawConnection {
         match self {
             #[cfg(feature = "cluster")]
             Self::RedisRs(RedisRsConnection::Cluster(_)) => true,
+            #[cfg(test)]
+            Self::RedisRs(RedisRsConnection::SimulatedCluster(_)) => true,
             _ => false,
         }
     }
@@ -112,6 +118,11 @@ impl RedisRsConnection {
             Self::Server(server) => send_pipeline(server, cmds).await,
             #[cfg(test)]
             Self::Simulated(server) => send_pipeline(server, cmds).await,
+            #[cfg(test)]
+            Self::SimulatedCluster(cluster) => {
+                let send = async |cmd| cluster.send(cmd).await.and_then(Value::extract_error);
+                merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
+            }
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => send_concurrently(cluster, &cmds).await,
         }
@@ -123,6 +134,8 @@ impl RedisRsConnection {
             Self::Server(server) => server.send_packed_command(cmd).await,
             #[cfg(test)]
             Self::Simulated(server) => server.send_packed_command(cmd).await,
+            #[cfg(test)]
+            Self::SimulatedCluster(cluster) => cluster.send(cmd).await,
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => cluster.req_packed_command(cmd).await,
         };
@@ -169,7 +182,7 @@ async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchRe
 }
 
 /// Combines the results of separately sent commands. Returns a connection error only if no command got a reply.
-#[cfg(feature = "cluster")]
+#[cfg(any(test, feature = "cluster"))]
 pub(crate) fn merge_replies(replies: Vec<Result<Value, RedisError>>) -> BatchReplies {
     let is_connection_error =
         |reply: &&Result<_, RedisError>| reply.as_ref().is_err_and(|error| error.code().is_none());

@@ -20,6 +20,7 @@
 
 mod chaos;
 mod client;
+mod cluster;
 mod dice;
 mod elections;
 mod fairness;
@@ -39,6 +40,7 @@ mod world;
 use std::{ops::Range, time::Instant};
 
 pub(crate) use self::{
+    cluster::SimClusterConnection,
     network::{IDLE_CHECK_AFTER, SimConnection},
     process::{in_this_process, proposal, suspended},
     rng::Rng,
@@ -104,6 +106,11 @@ fn attempts_of_common_owner_do_not_interfere_under_faults() {
 }
 
 #[test]
+fn invariants_hold_when_cluster_connections_resend_commands() {
+    simulate(Kind::Cluster);
+}
+
+#[test]
 fn readers_exclude_writers_under_faults() {
     simulate(Kind::Readers);
 }
@@ -135,12 +142,12 @@ fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
 #[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
-        Amnesia, Busy, Calm, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once, Readers,
-        Restarts, Slots,
+        Amnesia, Busy, Calm, Cluster, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once,
+        Readers, Restarts, Slots,
     };
     let faulty = [
         Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Readers, Slots, Once,
-        Elections,
+        Elections, Cluster,
     ];
     for kind in [Calm, Busy].into_iter().chain(faulty) {
         for seed in 0..8 {

@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     process::{Process, in_this_process},
     resp::{Value, take_command},
-    server::{Server, claimed_by, released_by},
+    server::{Server, released_by},
 };
 use crate::rt::lock;
 
@@ -220,8 +220,9 @@ impl Conn {
     /// Parses the complete commands in `buffer` and queues them for delivery to the server.
     fn receive(&self, buffer: &mut Vec<u8>) {
         while let Some(args) = take_command(buffer) {
-            if let (Some(owner), Some(process)) = (claimed_by(&args), &self.process) {
-                self.server.sim.oracle.on_send(&owner, process);
+            // A cluster connection reports a command when it takes it over from the crate.
+            if !self.server.is_cluster() {
+                self.server.on_send(&args, self.process.as_ref());
             }
             let at = Instant::now() + self.server.sim.delay();
             let mut state = lock(&self.state);
@@ -302,6 +303,13 @@ async fn serve(guard: ConnGuard, mut stream: DuplexStream) {
             Next::Command(args) => {
                 let reply = server.run(conn, &args);
                 conn.reply(&reply);
+                if server.sim.randomly_lose_reply() {
+                    server
+                        .sim
+                        .trace
+                        .log(&server.name, format_args!("{conn} breaks before the reply"));
+                    conn.disconnect(0);
+                }
                 continue;
             }
             Next::Reply(bytes) => {

@@ -12,6 +12,11 @@ pub(super) const ELECTION: &str = "e";
 const ONE_DAY_MS: Range<u64> = 86_400_000..86_400_001;
 /// The maximum TTL of locks that can expire during a schedule.
 const MAX_SHORT_TTL: Duration = Duration::from_millis(1_500);
+/// The kinds that also run on clusters. A cluster cannot have a restart quarantine.
+const CLUSTER_KINDS: [Kind; 8] = {
+    use Kind::{Amnesia, Elections, Joining, Leases, Leftovers, Once, Readers, Slots};
+    [Leases, Leftovers, Amnesia, Joining, Readers, Slots, Once, Elections]
+};
 
 /// Selects the faults and the workload of a schedule, and therefore the properties that must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +41,8 @@ pub(super) enum Kind {
     Jumps,
     /// Like `Leases`, and most locks use the same owner token in all processes, so guards join each other.
     Joining,
+    /// Each node is a cluster, whose connection resends commands. The seed selects one of [`CLUSTER_KINDS`] for the rest.
+    Cluster,
     /// Like `Leases`, and most requests are readers.
     Readers,
     /// Like `Leases`, and the keys are the slots of a semaphore. Most requests accept any slot.
@@ -74,6 +81,8 @@ pub(super) struct Plan {
     pub(super) retention: Duration,
     /// Whether the fencing counters are ahead of all wall clocks, and differ from node to node.
     pub(super) counters_ahead: bool,
+    /// Whether each node is a cluster.
+    pub(super) has_clusters: bool,
     /// The TTL of the election's lock.
     pub(super) election_ttl: Duration,
     /// The percentage of requests that are readers.
@@ -134,6 +143,11 @@ impl Kind {
 
 impl Plan {
     pub(super) fn new(kind: Kind, seed: u64, rng: &SimRng) -> Self {
+        if kind == Kind::Cluster {
+            let kind =
+                CLUSTER_KINDS[usize::try_from(seed).expect("fits in usize") % CLUSTER_KINDS.len()];
+            return Self { has_clusters: true, ..Self::new(kind, seed, rng) };
+        }
         let plan = Self::without_readers(kind, rng);
         if !kind.has_readers(seed) {
             return plan;
@@ -189,6 +203,7 @@ impl Plan {
                 Kind::Elections => rng.millis(300..1_500),
                 _ => Duration::ZERO,
             },
+            has_clusters: false,
             reader_percent: 0,
         }
     }

@@ -17,7 +17,7 @@ use super::{
     network::Conn,
     oracle::Oracle,
     plan::Role,
-    process::{WALL_MICROS, now},
+    process::{Process, WALL_MICROS, now},
     readers::{Lease, LeaseChange, leases},
     resp::Value,
     world::Sim,
@@ -69,6 +69,8 @@ pub(super) struct State {
     script_cache: BTreeSet<String>,
     pub(super) conns: BTreeMap<u64, Arc<Conn>>,
     pub(super) next_conn: u64,
+    /// The commands that a cluster connection has resent. They may arrive after later commands.
+    resent: BTreeSet<Vec<Vec<u8>>>,
     /// Pairs of channel and connection ID.
     subscribers: BTreeSet<(String, u64)>,
 }
@@ -82,6 +84,7 @@ struct Call {
     has_turn_key: bool,
     is_shared: bool,
     delivery: Delivery,
+    is_resent: bool,
     retention: Duration,
     owner: OwnerToken,
     id: AttemptId,
@@ -97,6 +100,25 @@ impl Server {
         let clock_offset = if sim.plan.kind.has_steady_clocks() { 0 } else { ONE_HOUR_MS };
         let (clock_offset, state) = (clock_offset.into(), Mutex::default());
         Arc::new(Self { name, sim, clock_rate, start: now(), clock_offset, phase, state })
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.sim.plan.has_clusters
+    }
+
+    /// Reports to the oracle that `process` has sent a command to this server.
+    pub(super) fn on_send(&self, args: &[Vec<u8>], process: Option<&Arc<Process>>) {
+        if let (Some(owner), Some(process)) = (claimed_by(args), process) {
+            self.oracle().on_send(&owner, process);
+        }
+    }
+
+    /// Records that a cluster connection is about to send a command again.
+    pub(super) fn on_resend(&self, args: &[Vec<u8>]) {
+        if let Some(call) = parse_call(args) {
+            self.sim.trace.log(&self.name, format_args!("resending {call}"));
+            lock(&self.state).resent.insert(args.to_vec());
+        }
     }
 
     fn oracle(&self) -> &Oracle {
@@ -195,8 +217,9 @@ impl Server {
     }
 
     fn call(&self, conn: &Arc<Conn>, args: &[Vec<u8>]) -> Value {
-        let Some(call) = parse_call(args) else { unreachable!("unexpected command: {args:?}") };
+        let Some(mut call) = parse_call(args) else { unreachable!("unexpected command: {args:?}") };
         let mut state = lock(&self.state);
+        call.is_resent = state.resent.contains(args);
         if args[0].eq_ignore_ascii_case(b"EVAL") {
             state.script_cache.extend(call.script.map(str::to_owned));
         } else if call.script.is_some_and(|hash| !state.script_cache.contains(hash)) {
@@ -233,10 +256,14 @@ impl Server {
             delivery: call.delivery,
         };
         let before = (call.is_shared || self.has_readers(key)).then(|| self.leases(key));
+        let stored = || lock(&self.state).keyspace.get(key, self.now());
+        let stored_before = (call.delivery == Delivery::AtLeastOnce).then(stored);
         let (response, notice) = lock(&self.state).keyspace.execute(target, *command, self.now());
+        // A repeated release succeeds without changing the key, whichever attempt has had it since.
+        let is_idle_release = stored_before.is_some_and(|before| before == stored());
         let (oracle, server, shown) = (self.oracle(), &*self.name, DisplayResponse(&response));
         self.sim.trace.log(server, format_args!("{conn} {call} -> {shown}"));
-        oracle.on_command(server, conn, owner, *command, &response);
+        self.check_order(conn, call, &response);
         oracle.record_term(&response);
         if let Response::Refused { expires_in: Some(ttl), conflict, .. } = response
             && ttl > if conflict == Conflict::Yielded { TURN_GRACE } else { LONG_TTL }
@@ -246,7 +273,7 @@ impl Server {
         if let Some(before) = before {
             let change = LeaseChange { server, owner, before, after: self.leases(key) };
             oracle.check_lines(&change, *command, &response);
-        } else {
+        } else if !is_idle_release {
             oracle.check_vote(
                 server,
                 key,
@@ -261,6 +288,20 @@ impl Server {
             None => {}
         }
         response
+    }
+
+    /// Checks mutual exclusion, and the order of the commands on `conn` as far as the crate controls it.
+    fn check_order(&self, conn: &Conn, call: &Call, response: &Response) {
+        let (oracle, owner) = (self.oracle(), &call.owner);
+        if !(call.is_resent && call.command.may_set_key()) {
+            return oracle.on_command(&self.name, conn, owner, call.command, response);
+        }
+        oracle.check_exclusion();
+        // This is the exception of promise 6: the client may no longer be waiting for the reply.
+        let is_granted = matches!(response, Response::Granted { .. });
+        if is_granted && oracle.is_released_on_other_conn(&self.name, conn, owner) {
+            oracle.exempt(owner);
+        }
     }
 
     fn publish(&self, channel: &str, message: &str) {
@@ -353,7 +394,7 @@ impl Server {
 }
 
 /// The owner token of a command that may set a lock key.
-pub(super) fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
+fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
     let call = parse_call(args)?;
     call.command.may_set_key().then_some(call.owner)
 }
@@ -382,6 +423,7 @@ fn parse_set(args: &[Vec<u8>]) -> Option<Call> {
         has_turn_key: false,
         is_shared: false,
         delivery: Delivery::AtMostOnce,
+        is_resent: false,
         retention: Duration::ZERO,
         owner: OwnerToken::from_stored(&args[2]),
         id: AttemptId::EMPTY,
@@ -427,6 +469,7 @@ fn parse_script(args: &[Vec<u8>]) -> Option<Call> {
         has_turn_key: keys > 2,
         is_shared,
         delivery: if may_repeat { Delivery::AtLeastOnce } else { Delivery::AtMostOnce },
+        is_resent: false,
         retention,
         owner,
         id,

@@ -151,6 +151,15 @@ impl Sim {
         self.randomly_inject_fault(5)
     }
 
+    /// Whether a cluster's socket breaks just after a command has run, which makes the client resend the command.
+    pub(super) fn randomly_lose_reply(&self) -> bool {
+        self.plan.has_clusters && self.randomly_inject_fault(4)
+    }
+
+    pub(super) fn randomly_reject_resend(&self) -> bool {
+        self.randomly_inject_fault(15)
+    }
+
     pub(super) fn randomly_drop_notice(&self) -> bool {
         self.randomly_inject_fault(20)
     }
