@@ -3,7 +3,7 @@
 //! The simulation works at the wire level: servers speak RESP, connections delay, stall, drop data and break, processes
 //! pause and die, and clocks drift. The crate's real code runs on top, including its connection layer. One run is
 //! called a schedule. All randomness is seeded, so a seed reproduces its schedule event by event. An oracle checks the
-//! safety properties after every step.
+//! safety properties after every step. The schedules of [`progress`] also check that locks are granted, kept and removed.
 //!
 //! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
 //! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds. `REDLATCH_SEED=n` runs one seed and
@@ -25,11 +25,13 @@ mod dice;
 mod elections;
 mod fairness;
 mod holding;
+mod links;
 mod network;
 mod once;
 mod oracle;
 mod plan;
 mod process;
+mod progress;
 mod readers;
 mod resp;
 mod rng;
@@ -46,7 +48,12 @@ pub(crate) use self::{
     rng::Rng,
     server::Server,
 };
-use self::{plan::Kind, trace::Tracing, world::run};
+use self::{
+    plan::Kind,
+    progress::{Scenario, WinnerRate},
+    trace::Tracing,
+    world::run,
+};
 
 /// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
@@ -140,6 +147,36 @@ fn election_has_one_leader_and_observers_see_terms_in_order_under_faults() {
 }
 
 #[test]
+fn progress_lock_survives_failed_minority() {
+    simulate(Kind::Progress(Scenario::FailedMinority));
+}
+
+#[test]
+fn progress_lock_survives_rolling_restart() {
+    simulate(Kind::Progress(Scenario::RollingRestart));
+}
+
+#[test]
+fn progress_renewed_lock_survives_outage_after_short_extend() {
+    simulate(Kind::Progress(Scenario::ShortExtend));
+}
+
+#[test]
+fn progress_race_has_winner_on_healthy_nodes() {
+    simulate(Kind::Progress(Scenario::Race));
+}
+
+#[test]
+fn progress_race_has_winner_with_failed_minority() {
+    simulate(Kind::Progress(Scenario::RaceWithFailedMinority));
+}
+
+#[test]
+fn progress_no_key_remains_after_last_guard() {
+    simulate(Kind::Progress(Scenario::Cleanup));
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
         Amnesia, Busy, Calm, Cluster, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once,
@@ -149,7 +186,7 @@ fn same_seed_gives_same_trace() {
         Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Readers, Slots, Once,
         Elections, Cluster,
     ];
-    for kind in [Calm, Busy].into_iter().chain(faulty) {
+    for kind in [Calm, Busy].into_iter().chain(faulty).chain(Scenario::ALL.map(Kind::Progress)) {
         for seed in 0..8 {
             let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));
             let mismatch = first.iter().zip(&second).position(|(a, b)| a != b);
@@ -173,6 +210,7 @@ fn simulate(kind: Kind) {
         (None, None) => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
     };
     let (started, mut count, mut checks, mut overlaps) = (Instant::now(), 0, 0, 0);
+    let mut winner_rate = WinnerRate::default();
     for seed in seeds {
         let outcome = run(kind, seed, Tracing::Off);
         if let Some(failure) = &outcome.failure {
@@ -182,6 +220,7 @@ fn simulate(kind: Kind) {
         }
         count += 1;
         checks += outcome.checks;
+        winner_rate.add(seed, &outcome.races);
         overlaps += u64::from(outcome.have_readers_overlapped);
         if count % 10_000 == 0 {
             eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", started.elapsed());
@@ -195,6 +234,7 @@ fn simulate(kind: Kind) {
     eprintln!(
         "{kind:?}: {count} schedules in {elapsed:.1?}, {checks} checks, {overlaps} with overlapping readers"
     );
+    winner_rate.check(kind);
 }
 
 fn env_var(name: &str) -> Option<String> {

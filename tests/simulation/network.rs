@@ -97,6 +97,7 @@ impl Server {
     pub(crate) async fn open_stream(self: &Arc<Self>) -> RedisResult<DuplexStream> {
         let sim = &self.sim;
         sleep(sim.connect_delay()).await;
+        sim.links.cross(&self.name).await;
         if lock(&self.state).is_down || sim.randomly_refuse_connection() {
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
         }
@@ -208,7 +209,7 @@ impl Conn {
     pub(super) fn reply(&self, value: &Value) {
         let mut bytes = Vec::new();
         value.write(&mut bytes);
-        let at = Instant::now() + self.server.sim.delay();
+        let at = Instant::now() + self.server.delay_for(self.process.as_deref());
         let mut state = lock(&self.state);
         let at = Some(at).max(state.last_out).unwrap_or(at);
         state.last_out = Some(at);
@@ -224,7 +225,7 @@ impl Conn {
             if !self.server.is_cluster() {
                 self.server.on_send(&args, self.process.as_ref());
             }
-            let at = Instant::now() + self.server.sim.delay();
+            let at = Instant::now() + self.server.delay_for(self.process.as_deref());
             let mut state = lock(&self.state);
             if state.drops_requests {
                 self.on_command_lost(&args);

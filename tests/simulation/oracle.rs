@@ -15,6 +15,7 @@ use super::{
     once::Completions,
     plan::{Kind, Plan},
     process::{Process, now},
+    progress::Observations,
     server::short_token,
     trace::Trace,
 };
@@ -62,6 +63,7 @@ pub(super) struct State {
     processes: BTreeMap<String, Arc<Process>>,
     pub(super) completions: Completions,
     pub(super) terms: Terms,
+    pub(super) progress: Observations,
     failure: Option<String>,
     checks: u64,
     /// The number of refusals that reported a long remaining TTL.
@@ -177,6 +179,7 @@ impl Oracle {
         command: Command,
         response: &Response,
     ) {
+        lock(&self.state).progress.record(server, command, response);
         if !is_explicit_owner(owner.as_str()) {
             let entry = (server.to_owned(), conn.id, owner.as_str().to_owned());
             if command.may_set_key() {

@@ -2,7 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::dice::SimRng;
+use super::{
+    dice::SimRng,
+    progress::{self, Scenario},
+};
 
 /// The name of the semaphore in [`Kind::Slots`].
 pub(super) const SEMAPHORE: &str = "s";
@@ -51,6 +54,8 @@ pub(super) enum Kind {
     Once,
     /// Like `Leases`, and the key belongs to an election that every process also observes.
     Elections,
+    /// No random faults. The scenario injects only those under which locks must still be granted, kept or removed.
+    Progress(Scenario),
 }
 
 /// Whether a request is for a shared or for an exclusive lock.
@@ -90,8 +95,9 @@ pub(super) struct Plan {
 }
 
 impl Kind {
+    /// Whether random faults are injected.
     pub(super) const fn has_faults(self) -> bool {
-        !matches!(self, Self::Calm) && !self.is_busy()
+        !matches!(self, Self::Calm | Self::Progress(_)) && !self.is_busy()
     }
 
     pub(super) const fn is_busy(self) -> bool {
@@ -149,12 +155,31 @@ impl Plan {
             return Self { has_clusters: true, ..Self::new(kind, seed, rng) };
         }
         let plan = Self::without_readers(kind, rng);
+        if let Kind::Progress(scenario) = kind {
+            return plan.for_progress(scenario, rng);
+        }
         if !kind.has_readers(seed) {
             return plan;
         }
         let percentages = if kind == Kind::Readers { [60, 75, 90] } else { [30, 50, 75] };
         // A shared lock is always fenced.
         Self { reader_percent: *rng.pick(&percentages), unfenced: false, ..plan }
+    }
+
+    /// Restricts the plan to quorums that tolerate a failure. Most of the latency comes from the distances of the links.
+    fn for_progress(self, scenario: Scenario, rng: &SimRng) -> Self {
+        Self {
+            nodes: *rng.pick(&[3, 5]),
+            processes: 2 + rng.index(4),
+            keys: progress::all_keys(),
+            skew: *rng.pick(&[0, 5_000]),
+            max_latency_ms: *rng.pick(&[1, 2, 3]),
+            unfenced: self.unfenced && scenario != Scenario::Cleanup,
+            retention: rng.millis(ONE_DAY_MS),
+            // A node that loses its data must be able to recover its counter from the clocks.
+            counters_ahead: scenario != Scenario::RollingRestart && rng.chance(50),
+            ..self
+        }
     }
 
     fn without_readers(kind: Kind, rng: &SimRng) -> Self {

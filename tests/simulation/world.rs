@@ -19,9 +19,11 @@ use super::{
     chaos::Chaos,
     client::{ALL_KEYS, Client, Worker},
     dice::SimRng,
+    links::Links,
     oracle::Oracle,
     plan::{Kind, Plan, Role},
     process::{self, Process},
+    progress::{self, Races},
     server::Server,
     trace::{Trace, Tracing},
 };
@@ -48,6 +50,7 @@ pub(crate) struct Sim {
     pub(super) rng: SimRng,
     pub(super) trace: Arc<Trace>,
     pub(super) oracle: Oracle,
+    pub(super) links: Links,
     /// Whether faults are currently being injected.
     faults_enabled: AtomicBool,
     /// Set when workers must not start new rounds.
@@ -74,6 +77,7 @@ pub(super) struct Outcome {
     pub(super) trace: Vec<String>,
     pub(super) checks: u64,
     pub(super) have_readers_overlapped: bool,
+    pub(super) races: Races,
 }
 
 /// Runs the schedule for `kind` and `seed`.
@@ -84,10 +88,16 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
     let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
     let sim = runtime.block_on(async {
         let sim = Sim::new(kind, seed, tracing);
+        let schedule = async {
+            match kind {
+                Kind::Progress(scenario) => Box::pin(progress::run(scenario, sim.clone())).await,
+                _ => World::new(sim.clone()).run().await,
+            }
+        };
         tokio::select! {
             biased;
             () = sim.oracle.failed.notified() => {}
-            finished = timeout(SCHEDULE_TIMEOUT, World::new(sim.clone()).run()) => {
+            finished = timeout(SCHEDULE_TIMEOUT, schedule) => {
                 sim.oracle.check(finished.is_ok(), || "the schedule timed out".into());
             }
         }
@@ -104,6 +114,7 @@ pub(super) fn run(kind: Kind, seed: u64, tracing: Tracing) -> Outcome {
         trace: sim.trace.lines(),
         checks: sim.oracle.checks(),
         have_readers_overlapped: sim.oracle.have_readers_overlapped(),
+        races: sim.oracle.races(),
     }
 }
 
@@ -118,6 +129,7 @@ impl Sim {
             plan,
             rng,
             trace,
+            links: Links::default(),
             faults_enabled: AtomicBool::new(kind.has_faults()),
             is_stopping: AtomicBool::new(false),
             aborted: AtomicBool::new(false),

@@ -1,0 +1,56 @@
+//! What the oracle records for the progress checks.
+
+use std::collections::BTreeMap;
+
+use super::{Races, subject::Subject};
+use crate::{
+    claim::command::{Command, Response},
+    rt::lock,
+    simulation::oracle::Oracle,
+};
+
+#[derive(Default)]
+pub(in crate::simulation) struct Observations {
+    /// The number of acquires that each server has run.
+    acquires: BTreeMap<String, usize>,
+    /// The highest fencing counter that any server has granted.
+    highest_counter: u64,
+    races: Races,
+}
+
+impl Observations {
+    /// Records a command that `server` has run.
+    pub(in crate::simulation) fn record(
+        &mut self,
+        server: &str,
+        command: Command,
+        response: &Response,
+    ) {
+        // An unfenced attempt sends a plain `SET`, without a proposal, and repeats it as a script if that is refused.
+        if matches!(command, Command::Acquire { proposal: 1.., .. }) {
+            *self.acquires.entry(server.to_owned()).or_default() += 1;
+        }
+        if let Response::Granted { token } = response {
+            self.highest_counter = self.highest_counter.max(*token);
+        }
+    }
+}
+
+impl Oracle {
+    /// The number of acquires that each server has run since the last call.
+    pub(super) fn take_acquires(&self) -> BTreeMap<String, usize> {
+        std::mem::take(&mut lock(&self.state).progress.acquires)
+    }
+
+    pub(super) fn highest_counter(&self) -> u64 {
+        lock(&self.state).progress.highest_counter
+    }
+
+    pub(super) fn record_race(&self, subject: Subject, has_winner: bool) {
+        lock(&self.state).progress.races.record(subject, has_winner);
+    }
+
+    pub(in crate::simulation) fn races(&self) -> Races {
+        lock(&self.state).progress.races.clone()
+    }
+}

@@ -1,0 +1,145 @@
+//! The kinds of lock that hosts compete for, behind one way to request them.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::deployment::Host;
+use crate::{
+    LockGuard, LockSet, OwnerToken, Result,
+    simulation::{
+        plan::{ELECTION, Role, SEMAPHORE},
+        process::now,
+        world::Sim,
+    },
+};
+
+pub(super) const KEY: &str = "k0";
+const SET: [&str; 3] = [KEY, "k1", "k2"];
+const MAX_PERMITS: usize = 2;
+
+/// What all hosts of a schedule compete for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Lock,
+    /// A lock for which each host has its own chosen owner token.
+    ChosenOwner,
+    /// A shared lock. Hosts with an even index read, and the others write.
+    ReadersAndWriters,
+    Set,
+    /// A semaphore with this many permits.
+    Permits(usize),
+    /// The leadership of an election. A campaign always waits, and its lock is always renewed.
+    Leader,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Wait {
+    /// `try_acquire`.
+    Never,
+    /// `acquire` with this wait timeout, which may be zero.
+    For(Duration),
+}
+
+/// How a host keeps its lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Upkeep {
+    AutoRenew,
+    StartRenewal,
+    /// The host calls `extend` itself, if at all.
+    Extend,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) subject: Subject,
+    pub(super) ttl: Duration,
+    pub(super) upkeep: Upkeep,
+}
+
+/// The keys of all subjects.
+pub(in crate::simulation) fn all_keys() -> Vec<String> {
+    [Subject::Set, Subject::Permits(MAX_PERMITS), Subject::Leader].map(Subject::keys).concat()
+}
+
+impl Subject {
+    /// Draws a subject that works with the plan's fencing.
+    pub(super) fn draw(sim: &Sim) -> Self {
+        let permits = Self::Permits(1 + sim.rng.index(MAX_PERMITS));
+        if sim.plan.unfenced {
+            return *sim.rng.pick(&[Self::Lock, Self::Set, permits]);
+        }
+        let fenced = [Self::ChosenOwner, Self::ReadersAndWriters, Self::Leader];
+        *sim.rng.pick(&[[Self::Lock, Self::Set, permits], fenced, fenced].concat())
+    }
+
+    pub(super) fn keys(self) -> Vec<String> {
+        match self {
+            Self::Lock | Self::ChosenOwner | Self::ReadersAndWriters => vec![KEY.into()],
+            Self::Set => SET.map(String::from).into(),
+            Self::Permits(permits) => {
+                (0..permits).map(|slot| format!("{SEMAPHORE}#{slot}")).collect()
+            }
+            Self::Leader => vec![ELECTION.into()],
+        }
+    }
+
+    pub(super) fn role(self, host: &Host) -> Role {
+        if self == Self::ReadersAndWriters && host.index.is_multiple_of(2) {
+            Role::Reader
+        } else {
+            Role::Writer
+        }
+    }
+}
+
+/// Applies the settings to a request of any type and sends it. The request types share no trait.
+macro_rules! send {
+    ($request:expr, $settings:expr, $wait:expr) => {{
+        let request = $request.ttl($settings.ttl);
+        let request =
+            if $settings.upkeep == Upkeep::AutoRenew { request.auto_renew() } else { request };
+        match $wait {
+            Wait::Never => Box::pin(request.try_acquire()).await,
+            Wait::For(wait) => Box::pin(request.wait_timeout(wait).acquire()).await,
+        }
+    }};
+}
+
+impl Request {
+    /// Sends the request from `host`, and passes the guards to the safety checks. Returns no guards if it fails.
+    pub(super) async fn send(self, sim: &Sim, host: &Host, wait: Wait) -> Vec<LockGuard> {
+        let (name, started) = (&host.process.name, now());
+        sim.trace.log(name, format_args!("requests {:?}, wait {wait:?}", self.subject));
+        let guards = host.process.run(self.acquire(host, wait)).await.unwrap_or_else(|error| {
+            sim.trace.log(name, format_args!("failed: {error}"));
+            sim.oracle.check(!error.is_config(), || format!("invalid request: {error}"));
+            Vec::new()
+        });
+        guards.iter().for_each(|guard| sim.oracle.acquired(&host.process, guard, started, false));
+        guards
+    }
+
+    async fn acquire(self, host: &Host, wait: Wait) -> Result<Vec<LockGuard>> {
+        let manager = &host.manager;
+        let request = match self.subject {
+            Subject::Set => {
+                return send!(manager.lock_all(SET), self, wait).map(LockSet::into_guards);
+            }
+            Subject::Permits(permits) => {
+                return Ok(vec![send!(manager.semaphore(SEMAPHORE, permits), self, wait)?]);
+            }
+            Subject::Leader => {
+                let wait = if let Wait::For(wait) = wait { wait } else { Duration::ZERO };
+                let campaign = Box::pin(manager.election(ELECTION).ttl(self.ttl).campaign());
+                return timeout(wait, campaign).await.into_iter().collect();
+            }
+            Subject::ChosenOwner => {
+                manager.lock(KEY).owner(OwnerToken::new(format!("chosen-{}", host.process.name))?)
+            }
+            subject if subject.role(host) == Role::Reader => manager.lock(KEY).shared(),
+            Subject::Lock | Subject::ReadersAndWriters => manager.lock(KEY),
+        };
+        Ok(vec![send!(request, self, wait)?])
+    }
+}
