@@ -85,7 +85,7 @@ impl Chaos {
     pub async fn run(&mut self, length: Duration, survival: &mut Survival) -> Outcome<()> {
         let end = Instant::now() + length;
         while Instant::now() < end {
-            self.degrade(end, survival).await?;
+            self.degrade(end, survival).await;
             sleep(self.random.millis(50, 600)).await;
             match self.random.below(10) {
                 0..4 => self.stop().await?,
@@ -106,32 +106,31 @@ impl Chaos {
     }
 
     /// Starts a stretch with degraded nodes if one is due. At most every second one excludes all other faults.
-    async fn degrade(&mut self, end: Instant, survival: &mut Survival) -> Outcome<()> {
+    async fn degrade(&mut self, end: Instant, survival: &mut Survival) {
         let (now, length) = (Instant::now(), self.random.millis(4_000, 7_000));
         let is_due = self.degraded_until.is_none() && self.next_stretch <= now;
         if !is_due || now + SETUP_TIMEOUT + length + RECOVERY > end {
-            return Ok(());
+            return;
         }
         self.was_alone = !self.was_alone && self.down.is_none();
         if self.was_alone {
-            self.degrade_alone(length, survival).await?;
+            self.degrade_alone(length, survival).await;
         } else {
             self.degrade_mixed(length);
         }
-        Ok(())
     }
 
     /// Degrades one or two nodes, and checks that auto-renewed locks survive.
-    async fn degrade_alone(&mut self, length: Duration, survival: &mut Survival) -> Outcome<()> {
-        let guards = survival.acquire(&self.servers).await?;
+    async fn degrade_alone(&mut self, length: Duration, survival: &mut Survival) {
+        survival.acquire_before_fault().await;
         let (fault, first) =
             (self.alone_faults.next_fault(), self.random.below(self.servers.len()));
         for offset in 0..=self.random.below(MAX_FAULTY) {
             self.set_fault((first + offset) % self.servers.len(), fault);
         }
-        survival.hold(guards, fault, length).await;
+        survival.hold(&format!("a minority was {fault:?}"), length).await;
+        survival.release();
         self.end_stretch();
-        Ok(())
     }
 
     /// Degrades one running node until [`recover`](Self::recover), so that a second one can still be suspended or down.

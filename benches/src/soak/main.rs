@@ -1,8 +1,9 @@
-//! The soak test. Managers lock a few dozen keys on a quorum of five servers while those servers are suspended, killed
-//! and disconnected, have their scripts flushed, and are made slow, throttled or erroring by a proxy. It prints one
-//! table, and fails if a writer overlapped another holder of its key, no two readers ever overlapped, fencing tokens
-//! were out of order, an auto-renewed lock was lost while such a degraded minority was the only fault, or a lock key
-//! remains at the end. `scripts/soak` builds and runs it.
+//! The soak test, on a quorum of five servers. First, each server is restarted in turn while contended locks are renewed.
+//! Then managers lock a few dozen keys while the servers are suspended, killed and disconnected, have their scripts
+//! flushed, and are made slow, throttled or erroring by a proxy. It prints one table, and fails if a writer overlapped
+//! another holder of its key, no two readers ever overlapped, fencing tokens were out of order, an auto-renewed lock was
+//! lost in the restart or while a degraded minority was the only fault, or a lock key remains at the end. `scripts/soak`
+//! builds and runs it.
 
 mod chaos;
 mod checker;
@@ -11,6 +12,7 @@ mod proxy;
 mod random;
 #[path = "../../../tests/simulation/rng.rs"]
 mod rng;
+mod rolling;
 mod survival;
 mod tally;
 mod worker;
@@ -63,21 +65,23 @@ fn soak(length: Duration) -> Outcome<ExitCode> {
     })
 }
 
-async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
+async fn run(length: Duration, mut servers: Vec<Server>) -> Outcome<ExitCode> {
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     let proxies = servers.iter().map(|server| Proxy::start(server.address()));
-    let proxies = proxies.collect::<std::io::Result<Vec<_>>>()?;
+    let mut proxies = proxies.collect::<std::io::Result<Vec<_>>>()?;
     let managers =
         (0..MANAGERS).map(|_| manager(&proxies)).collect::<redlatch::Result<Vec<_>>>()?;
     for manager in &managers {
         manager.ping().await; // connects, so that the initial memory figure includes the connections
     }
     let (checker, tally) = (Arc::new(Checker::default()), Arc::new(Tally::default()));
-    let (started, memory_at_start) = (Instant::now(), memory("VmRSS:"));
-    let workers = spawn_workers(&managers, started + length, &checker, &tally);
+    let memory_at_start = memory("VmRSS:");
+    let [mut restarted, mut degraded] =
+        [(); 2].map(|()| Survival::new(managers.clone(), checker.clone()));
+    rolling::restart_each(&mut servers, &mut proxies, &mut restarted).await?;
+    let workers = spawn_workers(&managers, Instant::now() + length, &checker, &tally);
     let mut chaos = Chaos::new(servers, proxies);
-    let mut survival = Survival::new(managers.clone(), checker.clone());
-    chaos.run(length, &mut survival).await?;
+    chaos.run(length, &mut degraded).await?;
     join_workers(workers, &checker).await;
     let unreleased = close(&managers).await;
     sleep(worker::MAX_FORGOTTEN_TTL * 2).await;
@@ -97,7 +101,8 @@ async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
         ("cancelled", tally.cancelled.to_string()),
         ("losses", tally.losses.to_string()),
         ("faults", chaos.to_string()),
-        ("renewed locks with a degraded minority", survival.to_string()),
+        ("renewed locks in the rolling restart", restarted.to_string()),
+        ("renewed locks with a degraded minority", degraded.to_string()),
         ("violations", violations.to_string()),
         ("unreleased at close", unreleased.to_string()),
         ("keys left", left.to_string()),
@@ -105,11 +110,15 @@ async fn run(length: Duration, servers: Vec<Server>) -> Outcome<ExitCode> {
         ("memory at end", memory("VmRSS:")),
         ("peak memory", memory("VmHWM:")),
     ];
+    print_table(&rows);
+    Ok(if violations == 0 && left == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn print_table(rows: &[(&str, String)]) {
     println!("| figure | value |\n|---|---|");
     for (figure, value) in rows {
         println!("| {figure} | {value} |");
     }
-    Ok(if violations == 0 && left == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn manager(proxies: &[Proxy]) -> redlatch::Result<LockManager> {
