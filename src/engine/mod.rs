@@ -105,6 +105,7 @@ impl Engine {
         }
         claim.start_renewal();
         self.schedule_renewal(claim);
+        self.settings.background.displace_woken_task();
         // The lock may have been lost since the first check.
         extend::check_held(claim)
     }

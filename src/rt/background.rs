@@ -20,7 +20,7 @@ use tokio::{
     task::{coop::consume_budget, yield_now},
 };
 
-use super::lock;
+use super::{lock, spawn};
 use crate::error::{Error, Result};
 
 /// Where a manager's tasks run: on the runtime that is current when each task is spawned, or on a dedicated thread.
@@ -103,6 +103,19 @@ impl Background {
     pub(crate) async fn yield_to_tasks(&self) {
         if !self.is_dedicated() {
             yield_now().await;
+        }
+    }
+
+    /// Like [`yield_to_tasks`](Self::yield_to_tasks), for a caller that cannot await.
+    ///
+    /// tokio puts a task that a worker thread wakes into that worker's LIFO slot, from which no other worker can steal
+    /// it. The task would not run while the caller blocks the thread. An empty task takes over the slot, which moves
+    /// the woken one to the worker's queue.
+    pub(crate) fn displace_woken_task(&self) {
+        if !self.is_dedicated()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            spawn(&runtime, async {});
         }
     }
 

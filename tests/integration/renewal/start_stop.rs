@@ -6,7 +6,7 @@ use redlatch::{Error, Faults, LockGuard, LockManager, LossReason, Node};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Events, RecordedEvent, Trace, millis, secs};
+use crate::support::{Events, MAX_WAIT, RecordedEvent, Trace, millis, secs};
 
 /// A manager with a TTL of 30 s, so that a renewal is due every 9 to 10 s.
 fn manager() -> (LockManager, Faults) {
@@ -176,4 +176,24 @@ fn started_and_stopped_locks_keep_their_mode_when_background_task_moves() {
     second.block_on(async { sleep(secs(4_000)).await });
     assert_eq!(events.each_ref().map(Events::renewals), [3, 3, 0]);
     assert_eq!(events[2].losses(), [LossReason::Expired]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn lock_is_renewed_while_caller_of_start_renewal_blocks_its_worker() {
+    let manager = LockManager::in_memory();
+    for _ in 0..5 {
+        let (renewed_tx, renewed_rx) = std::sync::mpsc::channel();
+        let request = manager.lock("k").ttl(secs(1)).on_renewal(move |event| {
+            // The receiver is gone after the first event.
+            let _sent = renewed_tx.send(matches!(event, redlatch::RenewalEvent::Renewed { .. }));
+        });
+        let job = tokio::spawn(async move {
+            let guard = request.await.unwrap();
+            // Lets the background task go idle, so that the call has to wake it.
+            sleep(millis(10)).await;
+            guard.start_renewal().unwrap();
+            renewed_rx.recv_timeout(MAX_WAIT)
+        });
+        assert_eq!(job.await.unwrap(), Ok(true));
+    }
 }
