@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::{LockStatus, NodeVote, inspect, inspect_key};
 use crate::{
     claim::{
-        command::{Command, Identity, ReleaseReply, Response},
+        command::{Command, Identity, KeyState, ReleaseReply, Response},
         release::hashed_release_id,
         tally::RoundSummary,
     },
@@ -40,17 +40,25 @@ pub(crate) async fn release_by_owner(
         Err(error) if may_skip_fence(&error) => read(true).await?,
         result => result?,
     };
-    if status.readers().iter().any(|reader| reader.owner_token() == Some(owner)) {
-        return release_reader(engine, reader_key(engine, &key.name)?, owner).await;
+    if status.votes().iter().any(|vote| vote.readers().any(|(reader, _)| reader == owner)) {
+        return release_reader(engine, reader_key(engine, &key.name)?, owner, &status).await;
     }
-    let attempt_id = find_attempt(engine, &key, &status, owner)?;
+    let attempt_ids = attempt_ids_to_release(engine, &status, owner);
+    let Some(attempt_id) = attempt_ids.iter().flatten().next().copied() else {
+        return Err(Error::NotHeld { key: key.name.to_string() });
+    };
     let identity = Identity { key, owner: owner.clone(), attempt_id };
     // The counter is this lock's token only if the lock has written it.
     let is_fenced =
         status.votes().iter().any(NodeVote::is_marked_held) || status.taken_at().is_some();
-    let token = status.fencing_token().filter(|_| is_fenced);
+    let token = status.fencing_token().filter(|_| is_fenced && status.owner_token() == Some(owner));
     let release_id = token.map_or_else(|| hashed_release_id(&identity), u64::from);
-    release_on_majority(engine, &identity, release_id).await
+    // The other nodes get the release too, because the holder may have healed them since the read.
+    let identity_on = |node: usize| Identity {
+        attempt_id: attempt_ids[node].unwrap_or(attempt_id),
+        ..identity.clone()
+    };
+    release_on_nodes(engine, &status, identity_on, release_id).await
 }
 
 /// Releases the readers in `status`, and no later ones. Returns how many of them still had the lock.
@@ -63,7 +71,9 @@ pub(crate) async fn release_readers(
     let key = reader_key(engine, key)?;
     let owners = status.readers().iter().filter_map(LockStatus::owner_token);
     let mut released_count = 0;
-    for result in join_all(owners.map(|owner| release_reader(engine, key.clone(), owner))).await {
+    for result in
+        join_all(owners.map(|owner| release_reader(engine, key.clone(), owner, status))).await
+    {
         match result {
             Ok(()) => released_count += 1,
             Err(Error::NotHeld { .. }) => {}
@@ -99,53 +109,69 @@ fn reader_key(engine: &Engine, name: &str) -> Result<Arc<Key>> {
     Ok(Arc::new(key.into_shared()))
 }
 
-async fn release_reader(engine: &Engine, key: Arc<Key>, owner: &OwnerToken) -> Result<()> {
+async fn release_reader(
+    engine: &Engine,
+    key: Arc<Key>,
+    owner: &OwnerToken,
+    status: &LockStatus,
+) -> Result<()> {
     let identity = Identity { key, owner: owner.clone(), attempt_id: AttemptId::EMPTY };
-    release_on_majority(engine, &identity, hashed_release_id(&identity)).await
+    release_on_nodes(engine, status, |_| identity.clone(), hashed_release_id(&identity)).await
 }
 
-/// Returns the ID of the attempt with which `owner` holds the key exclusively on a majority of the nodes.
-fn find_attempt(
+/// Returns, for each node on which `owner` has the key, the attempt ID that the node shows.
+///
+/// If one attempt has a majority, the unfinished attempts of the same owner are left out. They wait for that lock, and
+/// one of them may win as soon as it is released, with a vote that must then still exist.
+fn attempt_ids_to_release(
     engine: &Engine,
-    key: &Key,
     status: &LockStatus,
     owner: &OwnerToken,
-) -> Result<AttemptId> {
-    let needed = engine.quorum.majority_size();
-    let states = status.votes().iter().filter_map(|vote| vote.state.as_ref().ok());
-    let own_states = states.filter(|state| state.value.as_ref() == Some(owner));
-    let ids: Vec<_> = own_states.map(|state| state.attempt_id).collect();
-    let count = |id: &AttemptId| ids.iter().filter(|other| *other == id).count();
-    if let Some(id) = ids.iter().find(|id| count(id) >= needed && owner.mark().is_none()) {
-        return Ok(*id);
-    }
-    let errors: Vec<_> = status.votes().iter().filter_map(NodeVote::error).cloned().collect();
-    let has_owner = |vote: &&NodeVote| {
-        vote.value() == Some(owner) || vote.readers().any(|(reader, _)| reader == owner)
-    };
-    let reached = status.votes().iter().filter(has_owner).count();
-    // The nodes that did not reply may complete the owner's majority.
-    if !errors.is_empty() && reached + errors.len() >= needed {
-        return Err(RoundSummary { needed, reached, errors, unheard: 0 }.into_error(&key.name));
-    }
-    Err(Error::NotHeld { key: key.name.to_string() })
+) -> Vec<Option<AttemptId>> {
+    let own_states = status.votes().iter().map(|vote| {
+        let state = vote.state.as_ref().ok()?;
+        (state.value.as_ref() == Some(owner) && owner.mark().is_none()).then_some(state)
+    });
+    let ids = || own_states.clone().flatten().map(|state| state.attempt_id);
+    let has_majority =
+        |id: &AttemptId| ids().filter(|other| other == id).count() >= engine.quorum.majority_size();
+    // An unfenced lock does not write the fence, so the IDs beside a generated owner token may be left from earlier.
+    let lock_id = ids().find(has_majority).filter(|_| !owner.looks_generated());
+    let is_waiting =
+        |state: &KeyState| !state.is_held && lock_id.is_some_and(|id| id != state.attempt_id);
+    own_states
+        .map(|state| state.filter(|state| !is_waiting(state)).map(|state| state.attempt_id))
+        .collect()
 }
 
 /// Sends the release to all nodes. Succeeds if a majority has deleted the lock.
-async fn release_on_majority(engine: &Engine, identity: &Identity, release_id: u64) -> Result<()> {
-    let nodes = &engine.quorum;
+///
+/// The nodes that failed to reply in `status` are not awaited, so that a hung node does not cost a second timeout.
+async fn release_on_nodes(
+    engine: &Engine,
+    status: &LockStatus,
+    identity_on: impl Fn(usize) -> Identity,
+    release_id: u64,
+) -> Result<()> {
     let release = Command::Release { release_id: Some(release_id), keep_marked: None };
-    // All replies are awaited, because a node that lacks the script needs the command again.
-    let replies = (0..nodes.node_count()).map(|node| nodes.client(node).execute(identity, release));
+    let release_on = async |(node, vote): (usize, &NodeVote)| {
+        let (client, identity) = (engine.quorum.client(node), identity_on(node));
+        if let Some(error) = vote.error() {
+            drop(client.post(&identity, release));
+            return Err(error.clone());
+        }
+        client.execute(&identity, release).await
+    };
+    // Waiting for a majority is not enough, because a node that lacks the script needs the command again.
     let (mut deleted_count, mut errors) = (0, Vec::new());
-    for reply in join_all(replies).await {
+    for reply in join_all(status.votes().iter().enumerate().map(release_on)).await {
         match reply {
             Ok(Response::Released(ReleaseReply::Deleted)) => deleted_count += 1,
             Ok(_) => {}
             Err(error) => errors.push(error),
         }
     }
-    let (key, needed) = (&identity.key.name, nodes.majority_size());
+    let (key, needed) = (&identity_on(0).key.name, engine.quorum.majority_size());
     engine.queues.resync(key);
     if deleted_count >= needed {
         Ok(())

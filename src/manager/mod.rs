@@ -271,8 +271,9 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`Error::NotHeld`] if `owner` does not hold the key, [`Error::Unavailable`] if too few nodes answered within the
-    /// node timeout, [`Error::Config`] for a key out of range, [`Error::Closed`] once the manager is closed.
+    /// [`Error::NotHeld`] if `owner` does not hold the key, [`Error::Config`] for a key out of range, [`Error::Closed`]
+    /// once the manager is closed. [`Error::Unavailable`] if so many nodes failed that no majority confirmed the
+    /// deletion. If a majority replied, the owner's key is deleted on those nodes even then, so the lock can be acquired.
     ///
     /// # Examples
     ///

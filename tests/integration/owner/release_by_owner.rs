@@ -115,4 +115,64 @@ async fn release_by_owner_is_unavailable_if_failed_node_may_complete_majority() 
     assert!(servers[..2].iter().all(|server| server.foreign_lock("k", "me", secs(600))));
     servers[0].kill();
     assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_unavailable());
+    assert_eq!(servers[1].get("k"), None);
+}
+
+#[tokio::test]
+async fn release_by_owner_frees_bare_majority_with_one_node_down() {
+    let kinds: [fn(LockRequest) -> LockRequest; 4] =
+        [|plain| plain, |request| request.owner(me()), LockRequest::unfenced, LockRequest::shared];
+    for kind in kinds {
+        let fixture = Fixture::with_servers(3);
+        let servers = fixture.servers();
+        assert!(servers[2].foreign_lock("k", "rival", secs(600)));
+        let manager = fixture.manager();
+        let ticket = kind(manager.lock("k")).await.unwrap().into_ticket();
+        manager.inspect("k").await.unwrap();
+        servers[2].del("k");
+        servers[0].kill();
+        assert!(manager.release("k", ticket.owner_token()).await.unwrap_err().is_unavailable());
+        drop(manager.lock("k").try_acquire().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn release_by_owner_uses_attempt_id_of_each_node() {
+    for ids in [["a1h", "b2x", "c3"], ["a1h", "a1h", "b2h"]] {
+        let fixture = Fixture::with_servers(3);
+        for (server, id) in fixture.servers().iter().zip(ids) {
+            assert!(server.foreign_lock("k", "me", secs(600)));
+            server.command(&["SET", "{k}:fence", &format!("7 {id}")]);
+        }
+        fixture.manager().release("k", &me()).await.unwrap();
+        assert_eq!(fixture.lock_keys(), Vec::<String>::new());
+    }
+}
+
+/// The attempt may win with that vote once the lock is released.
+#[tokio::test]
+async fn release_by_owner_spares_vote_of_attempt_that_waits_for_lock() {
+    let fixture = Fixture::with_servers(3);
+    for (server, id) in fixture.servers().iter().zip(["a1h", "a1h", "b2"]) {
+        assert!(server.foreign_lock("k", "me", secs(600)));
+        server.command(&["SET", "{k}:fence", &format!("7 {id}")]);
+    }
+    fixture.manager().release("k", &me()).await.unwrap();
+    let has_key: Vec<_> = fixture.servers().iter().map(|one| one.get("k").is_some()).collect();
+    assert_eq!(has_key, [false, false, true]);
+}
+
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn release_by_owner_waits_for_hung_node_once_in_memory() {
+    for kind in [|plain| plain, LockRequest::shared] {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| redlatch::Node::in_memory_with_faults()).unzip();
+        let manager = LockManager::quorum(nodes).node_timeout(secs(1)).build().unwrap();
+        let guard = kind(manager.lock("k")).await.unwrap();
+        faults[0].hang();
+        let started = tokio::time::Instant::now();
+        manager.release("k", guard.owner_token()).await.unwrap();
+        assert!(started.elapsed() < millis(1_100), "{:?}", started.elapsed());
+    }
 }
