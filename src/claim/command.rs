@@ -251,4 +251,6 @@ pub(crate) struct KeyState {
     pub(crate) attempt_id: AttemptId,
     /// Whether the node has recorded that this attempt holds the lock with exactly this token.
     pub(crate) is_held: bool,
+    /// Whether the node has recorded that this attempt was released.
+    pub(crate) has_ended: bool,
 }

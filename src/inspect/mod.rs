@@ -178,6 +178,9 @@ impl LockStatus {
     /// Returns the holder's fencing token. An unfenced lock, or a lock of another library, has no token of its own. In
     /// that case this returns the token of the last fenced holder, provided that the key's fencing counter still exists
     /// and this manager uses fencing. Returns `None` for a shared lock, because the tokens of readers are not stored.
+    ///
+    /// The result is too high if the failed attempts of rivals have moved the counters of the nodes on which the lock was
+    /// [healed](crate::guide::using#healing), so that too few nodes still have its token.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.holder.as_ref().and_then(|holder| holder.fencing_token)
@@ -228,11 +231,11 @@ impl LockStatus {
     #[doc(hidden)]
     #[must_use]
     pub fn is_foreign(&self) -> bool {
-        // A caller-supplied owner token can have any form, but its lock is marked as held beside the fencing counter.
+        // A caller-supplied owner token can have any form, but its attempt is recorded beside the fencing counter.
         self.readers.is_empty()
             && self.holder.as_ref().is_some_and(|Holder { value, .. }| {
                 let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(value));
-                !value.is_own_format() && !votes.any(NodeVote::is_marked_held)
+                !value.is_own_format() && !votes.any(NodeVote::has_live_attempt)
             })
     }
 
@@ -350,6 +353,11 @@ impl NodeVote {
     /// Whether the node has recorded, beside the fencing counter, that the lock's attempt succeeded.
     fn is_marked_held(&self) -> bool {
         self.state.as_ref().is_ok_and(|state| state.is_held)
+    }
+
+    /// Whether the counter has the ID of an attempt that has not been released.
+    fn has_live_attempt(&self) -> bool {
+        self.state.as_ref().is_ok_and(|state| !state.attempt_id.is_empty() && !state.has_ended)
     }
 
     /// Returns the raw value of the key, including any mark. Returns `None` for a shared lock.
@@ -472,10 +480,16 @@ fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
     ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
     let tokens: Vec<FencingToken> =
         holder_votes.iter().filter_map(|vote| vote.fencing_token()).collect();
-    // Prefer the fencing token on which a majority agrees. Otherwise use the highest.
+    // A counter that is marked as held is exactly the lock's token. Without one, prefer the counter on which a majority
+    // agrees, and then the highest.
+    let marked_token = holder_votes
+        .iter()
+        .find(|vote| vote.is_marked_held())
+        .and_then(|vote| vote.fencing_token());
     let majority_token =
         tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= majority_size);
-    let fencing_token = majority_token.copied().or_else(|| tokens.iter().max().copied());
+    let fencing_token =
+        marked_token.or(majority_token.copied()).or_else(|| tokens.iter().max().copied());
     let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
     Some(Holder {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),
@@ -494,7 +508,14 @@ mod tests {
         let (value, expires_in, id) = (Some(value), None, AttemptId::EMPTY);
         NodeVote::new(
             "a:1".into(),
-            Ok(KeyState { value, expires_in, token, attempt_id: id, is_held: true }),
+            Ok(KeyState {
+                value,
+                expires_in,
+                token,
+                attempt_id: id,
+                is_held: false,
+                has_ended: false,
+            }),
         )
     }
 

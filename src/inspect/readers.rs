@@ -39,6 +39,7 @@ fn reader_vote(vote: &NodeVote, owner: &OwnerToken, expires_in: Option<Duration>
         token: 0,
         attempt_id: AttemptId::EMPTY,
         is_held: false,
+        has_ended: false,
     });
     NodeVote::new(vote.node.clone(), state)
 }

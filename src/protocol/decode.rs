@@ -132,6 +132,7 @@ fn decode_key_state(fields: &[Value]) -> Option<Response> {
         token: decode_number(token)?,
         attempt_id: AttemptId::parse(std::str::from_utf8(decode_bytes(id)?).ok()?)?,
         is_held: decode_bytes(state)? == b"h",
+        has_ended: decode_bytes(state)? == b"x",
     }))
 }
 

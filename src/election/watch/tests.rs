@@ -42,7 +42,14 @@ fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
         }
     };
     let expires_in = value.is_some().then_some(expires_in);
-    let state = KeyState { value, expires_in, token, attempt_id: AttemptId::EMPTY, is_held: true };
+    let state = KeyState {
+        value,
+        expires_in,
+        token,
+        attempt_id: AttemptId::EMPTY,
+        is_held: true,
+        has_ended: false,
+    };
     NodeVote::new("a:1".to_owned(), Ok(state))
 }
 

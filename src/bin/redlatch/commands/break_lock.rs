@@ -1,7 +1,8 @@
 //! `redlatch break`: takes a lock away from its holder, after confirmation.
 //!
 //! It builds a ticket from the lock's stored owner token, *adopts* the lock with it (obtains a guard for the existing
-//! lock), and releases that guard. The readers of a shared lock cannot be adopted, and are released directly.
+//! lock), and releases that guard. Readers cannot be adopted, nor can a lock whose fencing counters differ between the
+//! servers. Those are released directly.
 
 use std::{
     fmt::{self, Display},
@@ -80,15 +81,26 @@ fn confirm_break(key: &str, status: &LockStatus) -> Result<bool, Failure> {
 async fn adopt_and_release(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
     let key = ticket.key().to_owned();
     let owner = ticket.owner_token().clone();
+    let token = ticket.fencing_token();
     match manager.adopt(ticket).await {
         Ok(guard) => match guard.release().await {
             Err(error) if !error.is_not_held() => Err(error.into()),
             _ => Ok(Outcome::Broken),
         },
         Err(error) if error.is_not_held() => {
-            let current = manager.inspect(key.clone()).await?.ticket(key, ADOPT_TTL);
-            let still_held = current.is_some_and(|current| *current.owner_token() == owner);
-            Ok(if still_held { Outcome::Unbreakable } else { Outcome::Gone })
+            let status = manager.inspect(key.clone()).await?;
+            let current = status.ticket(key.clone(), ADOPT_TTL);
+            match current.filter(|current| *current.owner_token() == owner) {
+                None => Ok(Outcome::Gone),
+                Some(current) if current.fencing_token() != token || status.is_foreign() => {
+                    Ok(Outcome::Unbreakable)
+                }
+                Some(_) => match manager.release(key, &owner).await {
+                    Ok(()) => Ok(Outcome::Broken),
+                    Err(error) if error.is_not_held() => Ok(Outcome::Unbreakable),
+                    Err(error) => Err(error.into()),
+                },
+            }
         }
         Err(error) => Err(error.into()),
     }

@@ -317,6 +317,7 @@ impl Keyspace {
             token: fence.counter,
             attempt_id: fence.id,
             is_held: !fence.id.is_empty() && fence.state == AttemptState::Held,
+            has_ended: !fence.id.is_empty() && fence.state == AttemptState::Ended,
         }
     }
 
