@@ -16,6 +16,7 @@
 pub(crate) mod adopt;
 pub(crate) mod any;
 pub(crate) mod attempt;
+pub(crate) mod no_wait;
 pub(crate) mod policy;
 
 use std::{future::Future, slice::from_ref, sync::Arc};
@@ -26,6 +27,7 @@ use tracing::{Instrument, Span};
 use self::{
     any::{AnyOf, AttemptParams},
     attempt::{AttemptError, Fanout, LockSpec, attempt},
+    no_wait::attempt_retrying_splits,
     policy::{
         Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
         WaitPolicy, turn::TurnState,
@@ -91,6 +93,22 @@ pub(crate) fn attempt_span(spec: &LockSpec, attempt: u32) -> Span {
         attempt,
         label = spec.label
     )
+}
+
+/// Makes one attempt on the key in `spec` or, if `group` is given, on any of its keys.
+async fn attempt_key_or_group(
+    engine: &Arc<Engine>,
+    spec: &LockSpec,
+    group: Option<&AnyOf>,
+    params: AttemptParams<'_>,
+) -> Result<ClaimGuard, AttemptError> {
+    match group {
+        Some(group) => Box::pin(group.attempt(engine, spec, params)).await,
+        None => {
+            let span = attempt_span(spec, params.attempt_number);
+            Box::pin(attempt(engine, spec, params.fanout, params.deadline).instrument(span)).await
+        }
+    }
 }
 
 /// The state of one acquire request.
@@ -217,12 +235,12 @@ impl Acquire {
         let started = Instant::now();
         let Plan { fanout, precedence, deadline } = plan;
         self.spec.precedence = precedence;
-        let outcome = if let Some(group) = &self.group {
-            let params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
-            Box::pin(group.attempt(&self.engine, &self.spec, params)).await
+        let Self { engine, spec, group, .. } = self;
+        let mut params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
+        let outcome = if self.policy.limits.allows_waiting() {
+            attempt_key_or_group(engine, spec, group.as_ref(), params).await
         } else {
-            let span = attempt_span(&self.spec, number);
-            Box::pin(attempt(&self.engine, &self.spec, fanout, deadline).instrument(span)).await
+            Box::pin(attempt_retrying_splits(engine, spec, group.as_ref(), &mut params)).await
         };
         match outcome {
             Ok(claim_guard) => Ok(Step::Acquired(claim_guard)),

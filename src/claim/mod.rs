@@ -428,12 +428,19 @@ impl Claim {
 
     /// Records a timeout for every node that has not replied to the attempt.
     pub(crate) fn time_out_pending(&self, timeout_error: impl Fn(usize) -> NodeError) {
+        self.fail_pending(|node| Some(timeout_error(node)));
+    }
+
+    /// Records a failure for every node that has not replied to the attempt and for which `error` returns one.
+    pub(crate) fn fail_pending(&self, error: impl Fn(usize) -> Option<NodeError>) {
         let mut state = lock(&self.state);
         let round = state.latest_round;
         for (node, node_state) in state.node_states.iter_mut().enumerate() {
-            if node_state.counter_status() == CounterStatus::Pending {
+            if node_state.counter_status() == CounterStatus::Pending
+                && let Some(error) = error(node)
+            {
                 node_state.open_round(round);
-                node_state.record_reply(round, LastReply::Failed(timeout_error(node).into()));
+                node_state.record_reply(round, LastReply::Failed(error.into()));
             }
         }
     }

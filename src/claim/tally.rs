@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::{Error, LossReason, NodeError},
-    types::{SmallList, validity::majority_size},
+    types::{SmallList, node_set::NodeSet, validity::majority_size},
 };
 
 /// Tolerance for nodes reporting TTLs in whole milliseconds.
@@ -32,9 +32,9 @@ impl ClaimState {
                 TokenChoice::Agreed(_) | TokenChoice::Raise { .. } => true,
                 choice => self.can_stop_waiting(&choice, wait_for_reachability),
             },
-            Condition::RefusalsConclusive { wait_for_done_marks } => {
+            Condition::RefusalsConclusive { identify_split } => {
                 let is_conclusive =
-                    self.refusals().is_decisive() && !(wait_for_done_marks && self.is_split());
+                    self.refusals().is_decisive() && !(identify_split && self.is_split());
                 is_conclusive || !self.has_pending_node()
             }
             Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
@@ -97,10 +97,13 @@ impl ClaimState {
             || failed_count > self.node_states.len() - self.majority_size
     }
 
-    /// Whether the vote is split: a majority replied, but the refusals show no other client with a majority. The other
-    /// clients' attempts may then fail too, and release their keys soon.
+    /// Whether the vote is split: a majority replied, and other clients have some of the nodes, but none has a majority.
+    /// Their attempts may then fail too, and release their keys soon.
     pub(crate) fn is_split(&self) -> bool {
-        self.reached_count(0) >= self.majority_size && self.refusals().is_split()
+        let refusals = self.refusals();
+        // A missing key is a refusal without a lock ID.
+        let has_rival = refusals.count(|refusal| !refusal.lock_id.is_empty()) > 0;
+        self.reached_count(0) >= self.majority_size && has_rival && refusals.is_split()
     }
 
     /// Whether a majority has the lock until `deadline`, allowing for rounding by the nodes.
@@ -116,11 +119,10 @@ impl ClaimState {
         2 * votes > self.node_states.len()
     }
 
-    /// Whether every node has confirmed `round`, and none has refused since.
-    pub(crate) fn is_unanimous(&self, round: u32) -> bool {
-        self.node_states
-            .iter()
-            .all(|node_state| node_state.has_confirmed(round) && !node_state.vote.is_refusal())
+    /// The nodes whose latest outcome is a failure.
+    pub(crate) fn failed_nodes(&self) -> NodeSet {
+        let node_states = self.node_states.iter().enumerate();
+        node_states.filter_map(|(node, node_state)| node_state.error().map(|_| node)).collect()
     }
 
     /// How many nodes have confirmed `round`.

@@ -25,8 +25,9 @@ pub(crate) enum Condition {
     /// is reachable.
     VoteDecided { wait_for_reachability: bool },
     /// The reason for the attempt's failure is known: refusals rule out a majority, or no reply is outstanding. With
-    /// `wait_for_done_marks`, it must also be known whether the key is marked as done (its work has been completed).
-    RefusalsConclusive { wait_for_done_marks: bool },
+    /// `identify_split`, refusals that look like a split vote are not enough: the outstanding replies may show a holder
+    /// or a done mark.
+    RefusalsConclusive { identify_split: bool },
     /// `node` has replied or failed in `round`.
     NodeOutcome { node: usize, round: u32 },
     /// A majority has confirmed `round`, or it is certain that no majority will.

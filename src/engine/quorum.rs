@@ -104,7 +104,7 @@ impl Quorum {
 
     /// Like [`send_round`](Self::send_round), but [`WriteMode::Later`] buffers the commands until
     /// [`flush`](Self::flush).
-    pub(super) fn send_round_with(
+    pub(crate) fn send_round_with(
         &self,
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
@@ -121,7 +121,7 @@ impl Quorum {
     }
 
     /// Writes the commands buffered by [`WriteMode::Later`].
-    pub(super) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.clients.iter().for_each(NodeClient::flush);
     }
 

@@ -6,32 +6,26 @@ use std::{
     future::{Future, IntoFuture},
     pin::Pin,
     sync::Arc,
-    time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
 use crate::{
     acquire::{
-        any::{AnyOf, AttemptParams},
+        any::AnyOf,
         attempt::{Fanout, LockSpec},
-        record_result,
+        no_wait,
     },
     engine::Engine,
     error::{Error, Result},
     inspect::{LockStatus, list},
     lock::{guard::LockGuard, options::Options, setters::setters},
-    metrics::{self, AcquireMetrics},
-    types::{key::Key, retry::jitter},
+    metrics,
+    types::key::Key,
 };
 
 const MAX_PERMITS: usize = 1024;
-/// Maximum number of attempts in `try_acquire` when other clients keep taking the free locks first.
-const MAX_ATTEMPTS: u32 = 5;
-/// In `try_acquire`, the upper bound of the random retry delay grows by this much per attempt, so that competing
-/// clients have time to finish their attempts.
-const RETRY_DELAY_STEP: Duration = Duration::from_millis(2);
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
@@ -130,24 +124,7 @@ impl LockAnyRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (spec, any) = self.build_spec_and_group()?;
-        let mut acquire_metrics = AcquireMetrics::start(spec.label);
-        let mut attempt_number = 1;
-        let result = loop {
-            let fanout = Fanout::All;
-            let params =
-                AttemptParams { attempt_number, fanout, deadline: None, queue_guard: None };
-            match Box::pin(any.attempt(&self.engine, &spec, params)).await {
-                // Another client took the free lock first, or the attempt on it failed. Another lock may still be free.
-                Err(failure) if failure.hints.retry_soon && attempt_number < MAX_ATTEMPTS => {
-                    attempt_number += 1;
-                }
-                attempt => break attempt.map_err(|failure| failure.error),
-            }
-            sleep(jitter(RETRY_DELAY_STEP * attempt_number)).await;
-        };
-        acquire_metrics.failed_attempts = attempt_number - u32::from(result.is_ok());
-        record_result(&mut acquire_metrics, result.as_ref());
-        let claim_guard = result?;
+        let claim_guard = no_wait::try_acquire(&self.engine, spec, Some(&any), Fanout::All).await?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
     }

@@ -28,7 +28,7 @@ use crate::{
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     metrics,
-    types::key::Key,
+    types::{key::Key, node_set::NodeSet},
 };
 
 /// Validates `name` and derives the Redis key names from it, according to the prefix and the fencing mode.
@@ -71,6 +71,9 @@ fn build_spec(
             holder,
             join_existing,
             is_run_once: false,
+            must_identify_split: false,
+            is_buffered: false,
+            skipped_nodes: NodeSet::default(),
             // For a single attempt. A reader lets a waiting writer go first even then.
             precedence: if options.is_shared { Precedence::Yield } else { Precedence::Ignore },
             renewal,

@@ -1,11 +1,10 @@
 //! `run_once` and `complete`: run work under a lock, then mark the key as done so that the work is not repeated.
 //!
-//! The *done mark* replaces the owner token under the key, and blocks every acquire for the duration `keep`. A *split
-//! vote* occurs when competing clients each lock some of the nodes, but none of them locks a majority.
+//! The *done mark* replaces the owner token under the key, and blocks every acquire for the duration `keep`.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
@@ -15,30 +14,17 @@ use super::{
 use crate::{
     acquire::{
         self,
-        attempt::{AttemptError, Fanout, LockSpec, attempt},
-        attempt_span, policy, record_result,
+        attempt::{Fanout, LockSpec},
+        no_wait, policy,
     },
-    engine::{Engine, claim_guard::ClaimGuard},
     error::{Error, Result},
     lock::{
         guard::LockGuard,
         options::{Options, shared_conflict},
         request::LockRequest,
     },
-    metrics::AcquireMetrics,
-    types::{
-        backoff::Backoff,
-        retry::{Retry, jitter},
-        settings::check_done_ttl,
-    },
+    types::{retry::Retry, settings::check_done_ttl},
 };
-
-/// The minimum delay before a retry after a split vote. A random backoff delay is added to it.
-const MIN_SPLIT_RETRY_DELAY: Duration = Duration::from_millis(1);
-const SPLIT_RETRY_BACKOFF: Backoff = Backoff::from_millis(4, 250);
-/// How long to keep retrying after split votes before reporting the lock as held. A split can persist if a competing
-/// client crashed in the middle of its attempt.
-const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of work that should run once: see [`LockRequest::run_once`].
 ///
@@ -158,10 +144,11 @@ impl LockRequest {
         self.options.auto_renew = true;
         self.options.min_hold = Duration::ZERO;
         let started = Instant::now();
-        let spec = LockSpec { is_run_once: true, ..self.take_spec(false)? };
+        let spec =
+            LockSpec { is_run_once: true, must_identify_split: true, ..self.take_spec(false)? };
         let Options { wait_timeout, retry, min_hold, .. } = self.options;
         let acquire_result = match wait_timeout.filter(|wait| !wait.is_zero()) {
-            None => acquire_retrying_splits(&self.engine, &spec).await,
+            None => no_wait::try_acquire(&self.engine, spec, None, Fanout::AllWithHealth).await,
             wait_timeout => {
                 // With limited retries, all competing clients could give up after a split vote, and none would run the
                 // work.
@@ -234,30 +221,6 @@ impl LockGuard {
         }
         release_result
     }
-}
-
-/// Attempts to acquire the lock without waiting for a holder. Retries only after a split vote, so that one of the
-/// competing clients gets the lock.
-async fn acquire_retrying_splits(engine: &Arc<Engine>, spec: &LockSpec) -> Result<ClaimGuard> {
-    let mut acquire_metrics = AcquireMetrics::start(spec.label);
-    let started = Instant::now();
-    let result = loop {
-        let attempt_number = acquire_metrics.failed_attempts + 1;
-        let span = attempt_span(spec, attempt_number);
-        let attempt = Box::pin(attempt(engine, spec, Fanout::AllWithHealth, None).instrument(span));
-        match attempt.await {
-            Ok(claim_guard) => break Ok(claim_guard),
-            Err(AttemptError { error, is_split, .. }) => {
-                acquire_metrics.failed_attempts = attempt_number;
-                if !is_split || started.elapsed() >= SPLIT_VOTE_TIMEOUT {
-                    break Err(error);
-                }
-            }
-        }
-        sleep(MIN_SPLIT_RETRY_DELAY + jitter(SPLIT_RETRY_BACKOFF.delay(attempt_number - 1))).await;
-    };
-    record_result(&mut acquire_metrics, result.as_ref());
-    result
 }
 
 /// Maps a contention error to [`Once::Running`] or [`Once::Done`]. Other errors are returned unchanged.

@@ -19,13 +19,12 @@ use crate::Error;
 use crate::{
     acquire::{
         attempt::{Fanout, LockSpec, attempt},
-        attempt_span, record_result,
+        attempt_span, no_wait,
     },
     claim::command::Precedence,
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
-    metrics::AcquireMetrics,
     types::token::OwnerToken,
 };
 
@@ -189,8 +188,13 @@ impl LockRequest {
         self.acquire_inner(false, None)
     }
 
-    /// Makes a single attempt to take the lock, without waiting for its holder or queueing behind other waiters. A
+    /// Takes the lock if it is free, without waiting for its holder or queueing behind other waiters. A
     /// [reader](Self::shared) is also refused if a writer has been waiting for at least 100 ms.
+    ///
+    /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
+    /// after a random delay, so that one of them gets the lock. That adds at most one
+    /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
+    /// if the nodes that reply do not show it on a majority.
     ///
     /// # Cancel safety
     ///
@@ -215,13 +219,7 @@ impl LockRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
         let spec = self.take_spec(false)?;
-        let mut acquire_metrics = AcquireMetrics::start(spec.label);
-        let attempt = attempt(&self.engine, &spec, Fanout::All, None);
-        let attempt = attempt.instrument(attempt_span(&spec, 1));
-        let result = attempt.await.map_err(|failure| failure.error);
-        acquire_metrics.failed_attempts = u32::from(result.is_err());
-        record_result(&mut acquire_metrics, result.as_ref());
-        let claim_guard = result?;
+        let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
         self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
     }

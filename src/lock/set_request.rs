@@ -8,13 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{StreamExt, TryFutureExt, future::join_all, stream::FuturesOrdered};
+use futures_util::{StreamExt, stream::FuturesOrdered};
 use tokio::time::{Instant, Interval, interval_at};
 use tracing::Instrument;
 
 use super::loss::check_release;
 use crate::{
-    acquire::record_result,
+    acquire::{no_wait::try_acquire_all, policy::Limits, record_result},
     engine::Engine,
     error::{Error, Result},
     lock::{
@@ -121,7 +121,8 @@ impl LockSetRequest {
         }
     }
 
-    /// Makes a single, concurrent attempt on every lock, and takes either all of them or none.
+    /// Tries all locks at once, and takes either all of them or none. Like [`LockRequest::try_acquire`], it does not
+    /// wait for a holder, but retries if simultaneous requests split the votes.
     ///
     /// # Cancel safety
     ///
@@ -145,13 +146,11 @@ impl LockSetRequest {
     /// ```
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockSet> {
-        let requests = self.build_requests()?.into_iter();
-        // Await all attempts, so that one failure does not cancel the others. If any failed, the guards of the
-        // successful ones are dropped, which releases their locks.
-        let guards =
-            join_all(requests.map(|request| request.try_acquire().map_ok(without_loss_warning)))
-                .await;
-        self.activate_set(LockSet::new(guards.into_iter().collect::<Result<_>>()?)).await
+        let mut requests = self.build_requests()?;
+        let specs = requests.iter_mut().map(|request| request.take_spec(false));
+        let claim_guards = try_acquire_all(&self.engine, specs.collect::<Result<_>>()?).await?;
+        let guards = claim_guards.into_iter().map(LockGuard::new).map(without_loss_warning);
+        self.activate_set(LockSet::new(guards.collect())).await
     }
 
     /// Takes all the locks, renews them while `work` runs, and releases them: see [`LockRequest::run`].
@@ -216,7 +215,8 @@ impl LockSetRequest {
     ) -> Vec<LockGuard> {
         let Options { wait_timeout, retry, .. } = &self.options;
         // The key that fails here is tried again, which a request for a single attempt must not do.
-        if !retry.allows_retry(1) || wait_timeout.is_some_and(|timeout| timeout.is_zero()) {
+        if !(Limits { started, wait_timeout: *wait_timeout, retry: retry.clone() }).allows_waiting()
+        {
             return Vec::new();
         }
         let deadline = wait_timeout.and_then(|timeout| started.checked_add(timeout));

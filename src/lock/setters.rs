@@ -43,8 +43,8 @@ macro_rules! setters {
         /// the most recent failure, or [`Error::Unavailable`](crate::Error::Unavailable) if no reply arrived in time.
         ///
         /// At least one attempt is always sent. If the timeout elapses while the request is still queued, that attempt
-        /// may exceed the timeout by up to 100 ms. A timeout of zero means a single attempt, which is limited only by
-        /// the node timeout.
+        /// may exceed the timeout by up to 100 ms. A timeout of zero means not to wait for a holder, as in
+        /// [`try_acquire`](Self::try_acquire). Only the node timeout then limits the time.
         ///
         /// The timeout also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
         ///

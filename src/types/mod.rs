@@ -4,6 +4,7 @@ pub(crate) mod attempt_id;
 pub(crate) mod backoff;
 pub(crate) mod event;
 pub(crate) mod key;
+pub(crate) mod node_set;
 pub(crate) mod readers;
 pub(crate) mod retry;
 pub(crate) mod settings;

@@ -97,7 +97,7 @@ impl Retry {
     }
 
     /// Creates a policy of one attempt and no retry. The attempt is made at once, without queueing behind other
-    /// waiters.
+    /// waiters. As in [`try_acquire`](crate::LockRequest::try_acquire), a split vote is repeated within that attempt.
     #[must_use]
     pub const fn never() -> Self {
         Self::jittered(Duration::ZERO, Duration::ZERO).max_retries(0)

@@ -28,7 +28,7 @@ use crate::{
 pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 
 /// The parameters of one attempt on a group. They apply to every lock that the search tries.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct AttemptParams<'a> {
     /// The number of this attempt within the request, starting at 1. It is recorded in the tracing span.
     pub(crate) attempt_number: u32,
@@ -73,6 +73,8 @@ struct Failures {
     earliest_failure: Option<AttemptError>,
     /// Each hint that any of the failures has.
     hints: Hints,
+    /// Whether a lock may be free although the search did not get it, because other attempts were in the way.
+    is_split: bool,
     /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
     /// otherwise the first outage that any of them observed.
     health: Option<QuorumHealth>,
@@ -87,6 +89,7 @@ impl Failures {
 
     fn add(&mut self, mut failure: AttemptError) {
         self.hints.retry_soon |= failure.hints.retry_soon;
+        self.is_split |= failure.is_split;
         self.hints.has_foreign_holder |= failure.hints.has_foreign_holder;
         if failure.error.is_contended() {
             match std::mem::replace(&mut failure.health, QuorumHealth::Unknown) {
@@ -107,12 +110,18 @@ impl Failures {
         }
     }
 
+    /// Records that the search has ended before it knew that every lock is held.
+    const fn mark_inconclusive(&mut self) {
+        self.hints.retry_soon = true;
+        self.is_split = true;
+    }
+
     #[expect(clippy::expect_used, reason = "a group has keys, and each was refused")]
     fn into_error(self) -> AttemptError {
         let failure = self.earliest_failure.expect("some lock was refused");
         let is_contended = failure.error.is_contended();
         let health = self.health.filter(|_| is_contended).unwrap_or(failure.health);
-        AttemptError { hints: self.hints, health, ..failure }
+        AttemptError { hints: self.hints, is_split: self.is_split, health, ..failure }
     }
 }
 

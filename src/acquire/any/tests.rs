@@ -114,7 +114,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
 fn held(key: &str, secs: u64, health: QuorumHealth) -> AttemptError {
     let (key, retry_after) = (key.to_owned(), Some(Duration::from_secs(secs)));
     let error = Error::AlreadyHeld { key, retry_after, holder: None, is_done: false };
-    AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
+    AttemptError { health, ..error.into() }
 }
 
 fn outage_summary() -> RoundSummary {

@@ -16,12 +16,13 @@ use tracing::Span;
 use super::adopt::join;
 use crate::{
     claim::{
-        Claim,
+        Claim, ClaimState,
         command::{Command, Precedence, TouchMode},
         fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
         wait::Condition,
     },
+    connection::established::WriteMode,
     engine::{
         Engine,
         claim_guard::{ClaimGuard, Grant},
@@ -31,12 +32,12 @@ use crate::{
     error::{Error, Result},
     metrics::Label,
     rt::clock,
-    types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
+    types::{attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken},
 };
 
 /// How long to wait for the probed node before sending the acquire to the other nodes too.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
-/// How long to wait for the remaining replies once it is certain that the attempt has failed.
+/// The minimum wait for the remaining replies once it is certain that the attempt has failed.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(20);
 
 /// Makes one attempt, waiting for replies until `deadline` at the latest. Dropping the future at any point leaves no
@@ -154,10 +155,20 @@ impl<'a> Voting<'a> {
     async fn collect_votes(&self, fanout: Fanout) -> Result<(), AttemptError> {
         match fanout {
             Fanout::ProbeFirst if self.quorum.node_count() > 1 => self.probe_first_node().await?,
-            _ => drop(self.send_acquire(0..self.quorum.node_count())),
+            _ => self.send_to_all_nodes(),
         }
         let token = self.agree_on_token(fanout).await?;
         Ok(self.hold(token)?)
+    }
+
+    /// Sends the acquire to all nodes at once. Those that the request skips count as failed.
+    fn send_to_all_nodes(&self) {
+        let skipped = self.spec.skipped_nodes;
+        self.send_acquire((0..self.quorum.node_count()).filter(|node| !skipped.contains(*node)));
+        if skipped != NodeSet::default() {
+            let error = |node| self.quorum.node(node).timeout_error(Duration::ZERO);
+            self.claim.fail_pending(|node| skipped.contains(node).then(|| error(node)));
+        }
     }
 
     /// Sends the acquire to one node first, and then to the others unless that node refuses. If that node fails, the
@@ -205,7 +216,8 @@ impl<'a> Voting<'a> {
             proposal: self.proposal.token,
             precedence: self.spec.precedence,
         };
-        self.quorum.send_round(self.claim, nodes, acquire, sent_at)
+        let write_mode = if self.spec.is_buffered { WriteMode::Later } else { WriteMode::Now };
+        self.quorum.send_round_with(self.claim, nodes, acquire, sent_at, write_mode)
     }
 
     /// Waits for `condition`. Returns `false` if `deadline` or the attempt's own deadline passes first.
@@ -250,12 +262,15 @@ impl<'a> Voting<'a> {
         Err(self.finish_failed(true).await)
     }
 
-    /// Builds the error for an attempt without a majority. Unless `timed_out`, first waits up to [`STRAGGLER_GRACE`]
-    /// for outstanding replies, so that the error can include them.
+    /// Builds the error for an attempt without a majority. Unless `timed_out`, first waits briefly for outstanding
+    /// replies, so that the error can include them.
     async fn finish_failed(&self, timed_out: bool) -> AttemptError {
-        let deadline = Instant::now() + STRAGGLER_GRACE;
-        let condition =
-            Condition::RefusalsConclusive { wait_for_done_marks: self.spec.is_run_once };
+        let identify_split = self.spec.must_identify_split;
+        // Among distant nodes, the last reply takes longer too.
+        let elapsed = clock::now() - self.proposal.started;
+        let grace = if identify_split { elapsed.max(STRAGGLER_GRACE) } else { STRAGGLER_GRACE };
+        let deadline = Instant::now() + grace;
+        let condition = Condition::RefusalsConclusive { identify_split };
         if timed_out || !self.wait_for(condition, Some(deadline)).await && self.is_past_deadline() {
             let waited = clock::now() - self.proposal.started;
             self.claim.time_out_pending(|node| self.quorum.node(node).timeout_error(waited));
@@ -298,9 +313,7 @@ impl<'a> Voting<'a> {
     /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
     fn no_majority_error(&self) -> AttemptError {
         let (is_decisive, is_split, summary) = self.claim.read(|state| {
-            let refusals = state.refusals();
-            let is_split = !refusals.is_empty() && state.is_split();
-            (refusals.is_decisive(), is_split, state.round_summary(0))
+            (state.refusals().is_decisive(), state.is_split(), state.round_summary(0))
         });
         if is_decisive {
             return self.contended_error();
@@ -310,6 +323,7 @@ impl<'a> Voting<'a> {
             error: summary.into_error(self.claim.key()),
             hints: Hints::default(),
             is_split,
+            failed_nodes: self.claim.read(ClaimState::failed_nodes),
             blocker: None,
             health,
         }
@@ -342,6 +356,7 @@ impl<'a> Voting<'a> {
                     has_foreign_holder: refusals.has_foreign_holder(),
                 },
                 is_split: state.is_split(),
+                failed_nodes: state.failed_nodes(),
                 blocker: blocker.map(|refusal| refusal.lock_id.clone()),
                 health: QuorumHealth::from_summary(summary),
             }
@@ -363,6 +378,12 @@ pub(crate) struct LockSpec {
     pub(crate) join_existing: bool,
     /// Whether the request is for `run_once`, and so stops waiting if the key is marked as done.
     pub(crate) is_run_once: bool,
+    /// Whether a failed attempt waits briefly for the replies that distinguish a split vote from a holder or a done mark.
+    pub(crate) must_identify_split: bool,
+    /// Whether the acquire is only buffered, so that the caller must call [`Quorum::flush`].
+    pub(crate) is_buffered: bool,
+    /// The nodes that the next attempt leaves out, because they failed in the previous one.
+    pub(crate) skipped_nodes: NodeSet,
     /// How the next attempt stands to the waiter that has the turn.
     pub(crate) precedence: Precedence,
     /// The renewal settings, if the request has any.
@@ -392,7 +413,9 @@ pub(crate) struct AttemptError {
     pub(crate) error: Error,
     pub(crate) hints: Hints,
     /// Whether the votes are split: a majority of the nodes replied, but no owner is known to hold a majority.
-    pub(crate) is_split: bool,
+    pub(super) is_split: bool,
+    /// The nodes that replied with an error or timed out.
+    pub(super) failed_nodes: NodeSet,
     /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
     pub(super) blocker: Option<String>,
     /// Whether a majority of the nodes was reachable.
@@ -416,7 +439,8 @@ pub(crate) struct Hints {
 impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         let health = QuorumHealth::from(&error);
-        Self { error, hints: Hints::default(), is_split: false, blocker: None, health }
+        let (hints, failed_nodes) = Default::default();
+        Self { error, hints, is_split: false, failed_nodes, blocker: None, health }
     }
 }
 

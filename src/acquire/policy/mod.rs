@@ -90,6 +90,13 @@ pub(crate) struct Limits {
     pub(crate) retry: Retry,
 }
 
+impl Limits {
+    /// Whether the request may wait for a holder at all.
+    pub(crate) fn allows_waiting(&self) -> bool {
+        self.retry.allows_retry(1) && self.wait_timeout.is_none_or(|timeout| !timeout.is_zero())
+    }
+}
+
 /// The current time and the state of the nodes. The caller takes a fresh snapshot before each call to the policy.
 #[derive(Clone, Copy)]
 pub(super) struct Env {

@@ -20,6 +20,7 @@ use crate::{
     LockManager, Node,
     claim::tally::RoundSummary,
     error::NodeError,
+    types::node_set::NodeSet,
     types::{key::FencingConfig, retry::Retry},
 };
 
@@ -38,6 +39,9 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
         holder: None,
         join_existing: false,
         is_run_once: false,
+        must_identify_split: false,
+        is_buffered: false,
+        skipped_nodes: NodeSet::default(),
         precedence: Precedence::Ignore,
         renewal: None,
         label: None,
@@ -216,7 +220,7 @@ async fn exhausted_backoff_resets_on_expiry_of_lock_but_not_of_vote() {
 }
 
 fn attempt_error(error: Error, health: QuorumHealth) -> AttemptError {
-    AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
+    AttemptError { health, ..error.into() }
 }
 
 fn held(expires_in: Duration) -> Error {

@@ -114,13 +114,13 @@ async fn attempt_wins_with_majority_on_one_token() {
 
 #[tokio::test]
 async fn refused_condition_needs_decisive_refusals_or_all_outcomes() {
-    for wait_for_done_marks in [false, true] {
+    for identify_split in [false, true] {
         let is_known =
-            |votes: &[Reply]| is_met(votes, Condition::RefusalsConclusive { wait_for_done_marks });
+            |votes: &[Reply]| is_met(votes, Condition::RefusalsConclusive { identify_split });
         assert!(is_known(&[No("a"), No("a"), Nothing]) && !is_known(&[No("a"), Nothing, Nothing]));
         assert!(is_known(&[No("a"), Yes, Failed]) && !is_known(&[No("a"), Yes, Nothing]));
         // It is still open whether the key is done, which matters only to `run_once`.
-        assert_eq!(is_known(&[No("a"), No("b"), Nothing]), !wait_for_done_marks);
+        assert_eq!(is_known(&[No("a"), No("b"), Nothing]), !identify_split);
     }
 }
 

@@ -11,3 +11,4 @@ mod run;
 mod semaphore_contention;
 mod sets;
 mod shared;
+mod split_votes;

@@ -18,7 +18,7 @@ use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
     acquire::{
         any::{AttemptParams, Failures},
-        attempt::{AttemptError, Hints, LockSpec, attempt},
+        attempt::{AttemptError, LockSpec, attempt},
         attempt_span,
     },
     engine::{
@@ -136,7 +136,7 @@ impl<'a> SlotSearch<'a> {
             }
         }
         // Other clients were faster at every lock that was tried. Their attempts may still fail, so retry soon.
-        self.failures.hints.retry_soon = true;
+        self.failures.mark_inconclusive();
         Err(self.failures.into_error())
     }
 
@@ -305,9 +305,11 @@ impl<'a> SlotSearch<'a> {
             being_tried_index.or_else(|| self.failures.earliest_failure.is_none().then_some(0))
         {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
-            self.failures.hints.retry_soon = true;
+            self.failures.mark_inconclusive();
         }
-        self.failures.hints.retry_soon |= summary.unknown_indices.len() > MAX_UNKNOWN_ATTEMPTS;
+        if summary.unknown_indices.len() > MAX_UNKNOWN_ATTEMPTS {
+            self.failures.mark_inconclusive();
+        }
         Err(self.failures.into_error())
     }
 
@@ -323,7 +325,7 @@ impl<'a> SlotSearch<'a> {
         let is_done = value.and_then(OwnerToken::mark) == Some(Mark::Done);
         let key = self.keys[index].name.to_string();
         let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
-        AttemptError { error, hints: Hints::default(), is_split: false, blocker: None, health }
+        AttemptError { health, ..error.into() }
     }
 }
 

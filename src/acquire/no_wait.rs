@@ -1,0 +1,180 @@
+//! Requests that do not wait for a holder, such as `try_acquire`.
+//!
+//! Simultaneous attempts on a quorum can *split* the votes, so that each has some and none has a majority. If all gave
+//! up then, nobody would get the free lock. So a split is retried after a random delay, whereas a refusal by one lock
+//! on a majority is final.
+//!
+//! A holder looks like a split if one of its nodes is down and the others are no majority. The retries therefore end
+//! after one node timeout.
+
+use std::{
+    future::{Future, poll_fn},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use tracing::Instrument;
+
+use super::{
+    any::{AnyOf, AttemptParams},
+    attempt::{AttemptError, Fanout, LockSpec, attempt},
+    attempt_key_or_group, attempt_span, record_result,
+};
+use crate::{
+    engine::{Engine, claim_guard::ClaimGuard},
+    error::Result,
+    metrics::AcquireMetrics,
+    rt::random,
+    types::{backoff::Backoff, node_set::NodeSet},
+};
+
+/// Added to every delay, so that it is never zero.
+const MIN_DELAY: Duration = Duration::from_millis(1);
+/// The windows from which the delays are drawn.
+const BACKOFF: Backoff = Backoff::from_millis(4, 250);
+/// Limits the time for retries if the node timeout is longer.
+const MAX_RETRY_TIME: Duration = Duration::from_secs(2);
+
+/// Takes the lock in `spec`, or any one of the locks in `group`.
+pub(crate) async fn try_acquire(
+    engine: &Arc<Engine>,
+    mut spec: LockSpec,
+    group: Option<&AnyOf>,
+    fanout: Fanout,
+) -> Result<ClaimGuard> {
+    let mut metrics = AcquireMetrics::start(spec.label);
+    let mut params = AttemptParams { attempt_number: 1, fanout, deadline: None, queue_guard: None };
+    let outcome = attempt_retrying_splits(engine, &mut spec, group, &mut params).await;
+    metrics.failed_attempts = params.attempt_number - u32::from(outcome.is_ok());
+    let result = outcome.map_err(|failure| failure.error);
+    record_result(&mut metrics, result.as_ref());
+    result
+}
+
+/// Makes an attempt, and repeats it while the votes are split. `params` is left as the last attempt had it.
+pub(super) async fn attempt_retrying_splits(
+    engine: &Arc<Engine>,
+    spec: &mut LockSpec,
+    group: Option<&AnyOf>,
+    params: &mut AttemptParams<'_>,
+) -> Result<ClaimGuard, AttemptError> {
+    let mut retries = SplitRetries::new(engine, params.deadline);
+    spec.must_identify_split = true;
+    loop {
+        match attempt_key_or_group(engine, spec, group, *params).await {
+            Ok(claim_guard) => return Ok(claim_guard),
+            Err(failure) => spec.skipped_nodes = retries.on_failure(failure).await?,
+        }
+        params.attempt_number += 1;
+        params.deadline = retries.deadline;
+    }
+}
+
+/// Takes all the locks in `specs`, or none.
+///
+/// The whole set is retried. If each key were retried alone, competing sets could each win some of the keys.
+pub(crate) async fn try_acquire_all(
+    engine: &Arc<Engine>,
+    mut specs: Vec<LockSpec>,
+) -> Result<Vec<ClaimGuard>> {
+    let metrics: Vec<_> = specs.iter().map(|spec| AcquireMetrics::start(spec.label)).collect();
+    let mut retries = SplitRetries::new(engine, None);
+    let result = loop {
+        let skipped_nodes = match attempt_all(engine, &mut specs, &retries).await {
+            Ok(claim_guards) => break Ok(claim_guards),
+            Err(failure) => retries.on_failure(failure).await,
+        };
+        match skipped_nodes {
+            Ok(nodes) => specs.iter_mut().for_each(|spec| spec.skipped_nodes = nodes),
+            Err(failure) => break Err(failure.error),
+        }
+    };
+    for (index, mut metrics) in metrics.into_iter().enumerate() {
+        metrics.failed_attempts = retries.failed_attempts;
+        record_result(&mut metrics, result.as_ref().map(|claim_guards| &claim_guards[index]));
+    }
+    result
+}
+
+/// Makes one attempt on each lock. Returns the first failure that is not a split, or else the first failure.
+async fn attempt_all(
+    engine: &Arc<Engine>,
+    specs: &mut [LockSpec],
+    retries: &SplitRetries,
+) -> Result<Vec<ClaimGuard>, AttemptError> {
+    // With one write for each node, a node grants all keys to the same set, and not some to each of two sets.
+    for spec in specs.iter_mut() {
+        (spec.is_buffered, spec.must_identify_split) = (true, true);
+    }
+    let attempt_one = |spec| {
+        let span = attempt_span(spec, retries.failed_attempts + 1);
+        attempt(engine, spec, Fanout::All, retries.deadline).instrument(span)
+    };
+    // All attempts are awaited, so that one failure does not cancel the others.
+    let mut attempts = pin!(join_all(specs.iter().map(attempt_one)));
+    let outcomes = poll_fn(|cx| {
+        let poll = attempts.as_mut().poll(cx);
+        engine.quorum.flush();
+        poll
+    });
+    let (mut claim_guards, mut failures) = (Vec::new(), Vec::new());
+    for outcome in outcomes.await {
+        match outcome {
+            Ok(claim_guard) => claim_guards.push(claim_guard),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    failures.into_iter().min_by_key(|failure| failure.is_split).map_or(Ok(claim_guards), Err)
+}
+
+/// Decides whether and when to repeat a failed attempt.
+struct SplitRetries {
+    /// The time allowed for retries, counted from the first failure.
+    timeout: Duration,
+    /// When the next attempt stops waiting for replies.
+    deadline: Option<Instant>,
+    attempt_started: Instant,
+    failed_attempts: u32,
+    /// The failure to report if the retries end without a result.
+    reported_failure: Option<Box<AttemptError>>,
+}
+
+impl SplitRetries {
+    fn new(engine: &Engine, deadline: Option<Instant>) -> Self {
+        Self {
+            timeout: engine.settings.node_timeout.min(MAX_RETRY_TIME),
+            deadline,
+            attempt_started: Instant::now(),
+            failed_attempts: 0,
+            reported_failure: None,
+        }
+    }
+
+    /// Returns the failure that ends the request. Otherwise sleeps until the next attempt is due, and returns the nodes
+    /// that it leaves out: waiting for a hung node again would use up the time for retries.
+    async fn on_failure(&mut self, failure: AttemptError) -> Result<NodeSet, AttemptError> {
+        let now = Instant::now();
+        let deadline = self.deadline.into_iter().fold(now + self.timeout, Instant::min);
+        self.deadline = Some(deadline);
+        // Two clients would collide again if their delays differed by less than the duration of an attempt.
+        let min_window = 2 * now.saturating_duration_since(self.attempt_started);
+        let window = BACKOFF.delay(self.failed_attempts).max(min_window).min(self.timeout / 4);
+        let delay = MIN_DELAY + window.mul_f64(random::unit());
+        self.failed_attempts += 1;
+
+        let AttemptError { is_split, failed_nodes, .. } = failure;
+        // A retry leaves nodes out and may be cut short, so its node errors say less than those of the first attempt.
+        let earlier = self.reported_failure.take().filter(|_| failure.error.is_unavailable());
+        let failure = earlier.unwrap_or_else(|| failure.into());
+        if !is_split || now + delay >= deadline {
+            return Err(*failure);
+        }
+        self.reported_failure = Some(failure);
+        sleep(delay).await;
+        self.attempt_started = Instant::now();
+        Ok(failed_nodes)
+    }
+}
