@@ -1,4 +1,4 @@
-//! A client in the model: the crate's claim, driven the way `acquire` and the renewal task drive it.
+//! A client in the model: the crate's claim, driven the way `acquire`, renewal and healing drive it.
 
 use redlatch::internals::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
 
@@ -21,7 +21,7 @@ pub enum Event {
     Decide,
     /// A renewal is due.
     Extend,
-    /// Restores missing keys after a successful renewal.
+    /// Restores missing keys, as far as the replies to the last renewal allow.
     Heal,
     /// Releases the lock, or cancels the attempt.
     Release(Leave),
@@ -42,6 +42,8 @@ pub enum Stage {
         is_valid: bool,
         /// A majority has confirmed the last renewal.
         is_renewed: bool,
+        /// The guard has sent a renewal.
+        may_heal: bool,
     },
     /// `token` is set if the guard ever held the lock, and `release_ok` once the result of the release is known.
     Released { token: Option<Count>, release_ok: Option<bool> },
@@ -67,6 +69,11 @@ pub struct Guard {
     round: u32,
     token: Option<Count>,
     is_released: bool,
+    has_extended: bool,
+    /// The nodes that have not replied to the acquire. Only tracked without [`OmittedRule::UnknownGrant`].
+    unanswered: Vec<usize>,
+    /// The nodes whose counters are not checked. Only used if a rule on moved counters is omitted.
+    unchecked: Vec<usize>,
     sent: Vec<Outgoing>,
 }
 
@@ -85,9 +92,21 @@ impl Guard {
             _ => None,
         };
         let attempt = Attempt::new(name, nodes, adopt_token.is_some());
-        let (token, is_released, sent) = (None, false, Vec::new());
-        let mut guard =
-            Self { attempt, name, nodes, omitted, adopt_token, round: 0, token, is_released, sent };
+        let unanswered_count = if omitted == Some(OmittedRule::UnknownGrant) { nodes } else { 0 };
+        let mut guard = Self {
+            attempt,
+            name,
+            nodes,
+            omitted,
+            adopt_token,
+            round: 0,
+            token: None,
+            is_released: false,
+            has_extended: false,
+            unanswered: (0..unanswered_count).collect(),
+            unchecked: Vec::new(),
+            sent: Vec::new(),
+        };
         for event in events {
             guard.sent.clear();
             guard.apply(*event);
@@ -104,19 +123,51 @@ impl Guard {
             Event::Receive { request: Ask::Raise(_), .. }
                 if self.omitted == Some(OmittedRule::AwaitedRaise) => {}
             Event::Receive { node, round, request, reply } => {
-                self.attempt.hear(node.into(), round.into(), request, reply);
+                self.receive(node.into(), round.into(), request, reply);
             }
             Event::Decide => self.decide(),
             Event::Extend => {
+                self.has_extended = true;
                 self.round = self.request_all(Ask::Extend(self.token.unwrap_or_default()));
             }
-            Event::Heal => {
-                let gone = self.attempt.to_heal();
-                if !gone.is_empty() {
-                    self.request(&gone, Ask::Heal(self.token.unwrap_or_default()));
-                }
-            }
+            Event::Heal => self.heal(),
             Event::Release(leave) => self.release(leave),
+        }
+    }
+
+    fn receive(&mut self, node: usize, round: u32, request: Ask, mut reply: Reply) {
+        if self.omitted == Some(OmittedRule::UnknownGrant) && matches!(request, Ask::Acquire(_)) {
+            let Some(index) = self.unanswered.iter().position(|other| *other == node) else {
+                return;
+            };
+            self.unanswered.remove(index);
+        }
+        if let (Reply::Granted(counter) | Reply::Ours(counter), Some(token)) =
+            (&mut reply, self.token)
+            && self.unchecked.contains(&node)
+        {
+            *counter = token;
+        }
+        self.attempt.hear(node, round, request, reply);
+    }
+
+    fn heal(&mut self) {
+        for node in std::mem::take(&mut self.unanswered) {
+            self.attempt.hear(node, 1, Ask::Acquire(0), Reply::Refused);
+        }
+        let has_confirmation = self.attempt.confirmed(self.round) > 0;
+        let nodes = match self.omitted {
+            Some(OmittedRule::HealConfirmed) if !has_confirmation => self.attempt.to_heal(),
+            Some(OmittedRule::HealUngranted) if has_confirmation => self.attempt.to_heal(),
+            _ => self.attempt.to_heal_after(self.round),
+        };
+        match self.omitted {
+            Some(OmittedRule::MovedCounter) => self.unchecked.extend(&nodes),
+            Some(OmittedRule::LaterRound) if self.is_confirmed() => self.unchecked.extend(&nodes),
+            _ => {}
+        }
+        if !nodes.is_empty() {
+            self.request(&nodes, Ask::Heal(self.token.unwrap_or_default()));
         }
     }
 
@@ -186,13 +237,15 @@ impl Guard {
                 token,
                 is_valid: self.attempt.is_valid(),
                 is_renewed: self.is_confirmed(),
+                may_heal: self.has_extended,
             },
         }
     }
 
     /// The complete state as text. Two guards with equal fingerprints behave identically.
     pub fn fingerprint(&self) -> String {
-        let Self { attempt, name, adopt_token, round, token, is_released, .. } = self;
-        format!("{name:?} {adopt_token:?} {round} {token:?} {is_released} {}", attempt.known())
+        let Self { name, adopt_token, round, token, is_released, has_extended, .. } = self;
+        let own = (name, adopt_token, round, token, is_released, has_extended);
+        format!("{own:?} {:?} {:?} {}", self.unanswered, self.unchecked, self.attempt.known())
     }
 }

@@ -16,9 +16,10 @@ pub const MAJORITY_GRANT: &str = "every held lock was granted by a majority";
 pub const SHARED_LOCK_CONSISTENT: &str =
     "guards that share a lock have the same token, and only a holder can release it";
 pub const NO_RENEWAL_AFTER_END: &str = "a lock that has ended is never renewed";
+pub const STAYS_DELETED: &str = "a lock that was deleted from every node is never healed";
 pub const NO_LOCK_AFTER_DONE: &str = "no other lock is held after the work was reported as done";
 
-pub const ALL: [&str; 9] = [
+pub const ALL: [&str; 10] = [
     MUTUAL_EXCLUSION,
     UNIQUE_TOKENS,
     MONOTONIC_TOKENS,
@@ -26,6 +27,7 @@ pub const ALL: [&str; 9] = [
     NO_FOREIGN_WRITES,
     SHARED_LOCK_CONSISTENT,
     NO_RENEWAL_AFTER_END,
+    STAYS_DELETED,
     MARKS_NOT_REUSED,
     NO_LOCK_AFTER_DONE,
 ];
@@ -35,7 +37,7 @@ pub const ALL_ACQUIRE: &str = "every guard acquires the lock";
 
 pub fn properties(scenario: &Scenario) -> Vec<Property<Scenario>> {
     let has_counters = scenario.faults.evictions == 0;
-    let has_keys = has_counters && !scenario.faults.expiry;
+    let has_keys = has_counters && !scenario.faults.expiry && !scenario.faults.deletion;
     let mut all = vec![
         Property::always(NO_FOREIGN_WRITES, |_, world: &World| {
             world.violation != Some(Violation::ForeignWrite)
@@ -52,6 +54,9 @@ pub fn properties(scenario: &Scenario) -> Vec<Property<Scenario>> {
         }),
         Property::always(NO_RENEWAL_AFTER_END, |_, world: &World| {
             !world.actors.iter().any(renews_ended_lock)
+        }),
+        Property::always(STAYS_DELETED, |_, world: &World| {
+            world.violation != Some(Violation::HealedAfterDeletion)
         }),
         Property::sometimes(ALL_ACQUIRE, |scenario: &Scenario, world: &World| {
             world.actors[..scenario.roles.len()].iter().all(|actor| actor.token().is_some())

@@ -32,10 +32,13 @@ const OWNERS: [Role; 2] = [random_owner('a', 1), random_owner('b', 1)];
 const ATTEMPTS: [Role; 2] = [explicit_owner(1, 1), explicit_owner(2, 1)];
 const REQUEST: [Role; 2] = [explicit_owner(1, 1), next_attempt(2)];
 const SHARED: [Role; 2] = [explicit_owner(1, 1), JOINER];
+const SHARED_AND_RIVAL: [Role; 3] = [explicit_owner(1, 1), JOINER, random_owner('b', 1)];
 const HANDOVER: [Role; 2] = [explicit_owner(1, 1), ADOPTER];
 
-const NO_FAULTS: Faults = Faults { expiry: false, evictions: 0, repeats: 0, delays: 0 };
+const NO_FAULTS: Faults =
+    Faults { expiry: false, deletion: false, evictions: 0, repeats: 0, delays: 0 };
 const EXPIRY: Faults = Faults { expiry: true, ..NO_FAULTS };
+const DELETION: Faults = Faults { deletion: true, delays: 1, ..NO_FAULTS };
 
 /// The scenarios that the tests search.
 pub fn small() -> Vec<Scenario> {
@@ -52,7 +55,25 @@ pub fn small() -> Vec<Scenario> {
                 NO_FAULTS,
             )
         },
+        deleted_lock("lock deleted from a majority, then renewed and healed", &[]),
+        deleted_lock("the same, after a rival's attempt kept it from one node", WON_AGAINST_RIVAL),
+        shared_against_rival("shared lock on two nodes, healed while a rival tries", 2),
     ]
+}
+
+/// A lock that an operator may delete.
+fn deleted_lock(title: &'static str, prefix: &'static [ScriptedStep]) -> Scenario {
+    let (roles, leaves) = match prefix {
+        [] => (&OWNERS[..1], Vec::new()),
+        _ => (&OWNERS[..], vec![Leave::Nothing]),
+    };
+    Scenario { renewals: 2, leaves, prefix, ..scenario(title, roles, &[0; 3], DELETION) }
+}
+
+/// A shared lock on a bare majority. A rival has moved the counter of the third node, and may still win or fail.
+fn shared_against_rival(title: &'static str, renewals: u8) -> Scenario {
+    let base = scenario(title, &SHARED_AND_RIVAL, &[0, 0, 1], NO_FAULTS);
+    Scenario { renewals, prefix: SHARED_AGAINST_RIVAL, ..base }
 }
 
 /// The default scenarios, which take less than a minute in total.
@@ -71,6 +92,16 @@ pub fn quick() -> Vec<Scenario> {
                 "shared lock, renewed after both guards hold it",
                 &SHARED,
                 &[0; 3],
+                NO_FAULTS,
+            )
+        },
+        Scenario {
+            renewals: 2,
+            prefix: MOVED_COUNTER_VERIFIED,
+            ..scenario(
+                "shared lock that counts a moved counter, and a rival",
+                &SHARED_AND_RIVAL,
+                &[0, 0, 1],
                 NO_FAULTS,
             )
         },
@@ -121,6 +152,7 @@ pub fn deep() -> Vec<Scenario> {
             NO_FAULTS,
         ),
         scenario("two owners on four nodes", &OWNERS, &[0; 4], NO_FAULTS),
+        shared_against_rival("shared lock on two nodes, a rival and three renewals", 3),
     ]
 }
 
@@ -183,6 +215,47 @@ const REACQUIRED_BY_OTHER: &[ScriptedStep] = {
     ]
 };
 
+/// The lock is held on the first two nodes. A rival's attempt has the third, and has not reached the others.
+#[rustfmt::skip]
+const WON_AGAINST_RIVAL: &[ScriptedStep] = {
+    use ScriptedStep::*;
+    &[
+        Acquire(1), Run(1, 2), Acquire(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0),
+    ]
+};
+
+/// Like [`WON_AGAINST_RIVAL`], and a second guard has joined the lock.
+#[rustfmt::skip]
+const SHARED_AGAINST_RIVAL: &[ScriptedStep] = {
+    use ScriptedStep::*;
+    &[
+        Acquire(2), Run(2, 2), Acquire(0), Run(0, 0), Run(0, 1), Run(0, 2), Decide(0), Run(0, 0),
+        Run(0, 1), Run(0, 2), Adopt(1, 0), Run(1, 0), Run(1, 1), Run(1, 2), Decide(1),
+    ]
+};
+
+/// Two guards share a lock on all nodes. The third node has a higher counter, which it reported to the first guard
+/// before a majority confirmed that guard's renewal.
+#[rustfmt::skip]
+const MOVED_COUNTER_VERIFIED: &[ScriptedStep] = {
+    use ScriptedStep::*;
+    &[
+        Acquire(0), Run(0, 0), Run(0, 1), Decide(0), Run(0, 2), Run(0, 0), Run(0, 1), Run(0, 2),
+        Adopt(1, 0), Run(1, 0), Run(1, 1), Run(1, 2), Decide(1), Renew(0), Run(0, 0), Run(0, 1),
+        Run(0, 2),
+    ]
+};
+
+/// A shared lock is on the first two nodes. The second guard has renewed it there, and found it missing on the third.
+#[rustfmt::skip]
+const RENEWED_ON_TWO: &[ScriptedStep] = {
+    use ScriptedStep::*;
+    &[
+        Acquire(0), Run(0, 0), Run(0, 1), Decide(0), Run(0, 0), Run(0, 1), Adopt(1, 0), Run(1, 0),
+        Run(1, 1), Run(1, 2), Decide(1), Renew(1), Run(1, 0), Run(1, 1), Run(1, 2),
+    ]
+};
+
 /// Returns a minimal scenario in which omitting the rule violates a property, and that property.
 pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str) {
     use OmittedRule::*;
@@ -203,12 +276,7 @@ pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str)
         KeptMark => (&HANDOVER, [0, 0, 0], NO_FAULTS, rules::MARKS_NOT_REUSED),
         HeldMark => (&SHARED, [0, 0, 1], NO_FAULTS, rules::SHARED_LOCK_CONSISTENT),
         EndedMark => (&SHARED, [0, 0, 0], NO_FAULTS, rules::NO_RENEWAL_AFTER_END),
-        ExactToken => (
-            &[explicit_owner(1, 1), JOINER, random_owner('b', 1)],
-            [0, 0, 1],
-            NO_FAULTS,
-            rules::NO_RENEWAL_AFTER_END,
-        ),
+        ExactToken => (&SHARED_AND_RIVAL, [0, 0, 1], NO_FAULTS, rules::NO_RENEWAL_AFTER_END),
         AdoptToken => (
             &[explicit_owner(1, 1), explicit_owner(2, 1), ADOPTER],
             [0, 0, 0],
@@ -221,12 +289,21 @@ pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str)
             NO_FAULTS,
             rules::MAJORITY_GRANT,
         ),
+        HealConfirmed => (&OWNERS, [0; 3], DELETION, rules::STAYS_DELETED),
+        HealUngranted | UnknownGrant => {
+            (&OWNERS[..1], [0; 3], DELETION, rules::NO_RENEWAL_AFTER_END)
+        }
+        MovedCounter | LaterRound => {
+            (&SHARED_AND_RIVAL, [0, 0, 1], NO_FAULTS, rules::NO_RENEWAL_AFTER_END)
+        }
     };
     let (leaves, renewals) = match omitted {
         AttemptId | RequestId | EmptyId => (vec![Leave::Nothing], 0),
         KeptMark => (vec![Leave::Kept], 0),
         EndedMark => (vec![Leave::Nothing], 2),
-        ExactToken => (vec![Leave::Nothing], 1),
+        ExactToken | HealConfirmed | MovedCounter => (vec![Leave::Nothing], 1),
+        HealUngranted | UnknownGrant => (Vec::new(), 1),
+        LaterRound => (vec![Leave::Nothing], 2),
         _ => (Vec::new(), 0),
     };
     let prefix = match omitted {
@@ -234,6 +311,9 @@ pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str)
         AdoptToken => HELD_ON_TWO,
         EndedMark => RENEWED_AFTER_RELEASE,
         ExactToken => REACQUIRED_BY_OTHER,
+        HealConfirmed => WON_AGAINST_RIVAL,
+        MovedCounter => SHARED_AGAINST_RIVAL,
+        LaterRound => RENEWED_ON_TWO,
         _ => &[],
     };
     let memo = Memo::new(counters.len(), Some(omitted));

@@ -19,10 +19,15 @@ pub enum OmittedRule {
     ExactToken,
     AdoptToken,
     AdoptAttempt,
+    HealConfirmed,
+    HealUngranted,
+    UnknownGrant,
+    MovedCounter,
+    LaterRound,
 }
 
 impl OmittedRule {
-    pub const ALL: [(Self, &str, &str); 14] = [
+    pub const ALL: [(Self, &str, &str); 19] = [
         (
             Self::ExactRaise,
             "exact-raise",
@@ -53,13 +58,38 @@ impl OmittedRule {
         (
             Self::ExactToken,
             "exact-token",
-            "a node counts for a shared lock only if its counter equals the lock's token",
+            "a node counts for a shared lock only if its counter is the lock's token, or has been verified",
         ),
         (Self::AdoptToken, "adopt-token", "adoption checks the fencing token, not just the owner"),
         (
             Self::AdoptAttempt,
             "adopt-attempt",
             "adoption checks the attempt ID, not just the owner and token",
+        ),
+        (
+            Self::HealConfirmed,
+            "heal-confirmed",
+            "nothing is healed after a round that no node confirmed",
+        ),
+        (
+            Self::HealUngranted,
+            "heal-ungranted",
+            "without a majority, only the nodes that never granted the lock are healed",
+        ),
+        (
+            Self::UnknownGrant,
+            "unknown-grant",
+            "a node that has not replied to the acquire may have granted it",
+        ),
+        (
+            Self::MovedCounter,
+            "moved-counter",
+            "a counter that a heal reports does not count until a majority confirms the lock",
+        ),
+        (
+            Self::LaterRound,
+            "later-round",
+            "that majority must confirm a round that began after the report",
         ),
     ];
 

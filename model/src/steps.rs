@@ -44,6 +44,15 @@ impl Model for Scenario {
                 actions.push(Action::Evict(node));
             }
         }
+        if world.faults_left.deletion
+            && matches!(world.actors[0].stage, Stage::Held { may_heal: false, .. })
+        {
+            let has_key = |node: &usize| world.nodes[*node].lock == world.actors[0].lock;
+            let keys: u8 = (0..self.counters.len()).filter(has_key).map(|node| 1 << node).sum();
+            let is_majority = |set: &u8| set.count_ones() as usize >= self.quorum();
+            let subsets = (0..=keys).filter(|set| set & !keys == 0);
+            actions.extend(subsets.filter(is_majority).map(Action::Delete));
+        }
         for index in 0..self.roles.len() {
             self.actor_actions(world, index, actions);
         }
@@ -83,11 +92,14 @@ impl Model for Scenario {
                 next.actors[index].marked_done = leave == Leave::Done;
                 self.apply(&mut next, index, Event::Release(leave));
             }
-            Action::Expire(node) => {
-                let slot = &mut next.nodes[node];
-                let node = self.memo.change(slot.node, |node| node.lose_lock());
-                *slot = NodeSlot { node, ..NodeSlot::default() };
+            Action::Delete(nodes) => {
+                next.faults_left.deletion = false;
+                next.actors[0].deleted = nodes;
+                for node in (0..self.counters.len()).filter(|node| nodes >> node & 1 == 1) {
+                    self.remove_key(&mut next.nodes[node]);
+                }
             }
+            Action::Expire(node) => self.remove_key(&mut next.nodes[node]),
             Action::Evict(node) => {
                 next.faults_left.evictions -= 1;
                 let slot = &mut next.nodes[node];
@@ -119,6 +131,11 @@ impl Scenario {
         self.counters.len() / 2 + 1
     }
 
+    fn remove_key(&self, slot: &mut NodeSlot) {
+        let node = self.memo.change(slot.node, |node| node.lose_lock());
+        *slot = NodeSlot { node, ..NodeSlot::default() };
+    }
+
     /// Whether any actor may join or adopt a lock.
     fn is_shared(&self) -> bool {
         self.roles.iter().any(|role| !matches!(role, Role::Acquirer { .. }))
@@ -146,12 +163,12 @@ impl Scenario {
                     actions.push(Action::Decide(index));
                 }
             }
-            (Stage::Held { is_valid, is_renewed, .. }, _) => {
+            (Stage::Held { is_valid, may_heal, .. }, _) => {
                 actions.extend(self.leaves.iter().map(|leave| Action::Release(index, *leave)));
                 if is_valid && world.renewals > 0 {
                     actions.push(Action::Renew(index));
                 }
-                if is_valid && is_renewed {
+                if is_valid && may_heal {
                     actions.push(Action::Heal(index));
                 }
             }
@@ -318,6 +335,12 @@ impl Scenario {
         let (index, slot) = (usize::from(message.actor), world.nodes[usize::from(message.node)]);
         let actor = world.actors[index];
         let has_deleted = reply == Reply::Deleted && has_changed;
+        let is_deleted_everywhere = self.faults.deletion
+            && actor.deleted != 0
+            && world.nodes.iter().all(|slot| slot.lock != actor.lock);
+        if is_deleted_everywhere && matches!(message.request, Ask::Heal(_)) && is_grant(reply) {
+            return Some(Violation::HealedAfterDeletion);
+        }
         if slot.lock == 0 || !(is_grant(reply) || has_deleted) {
             return None;
         }
@@ -341,7 +364,7 @@ impl Scenario {
         (has_deleted && actor.token().is_none() && is_held).then_some(Violation::SharedLockDeleted)
     }
 
-    /// Whether the lock of `guard` has ended: a guard has released it on a majority, or a later lock was acquired. If
+    /// Whether the lock of `guard` has ended: it was released or deleted on a majority, or a later lock was acquired. If
     /// keys can expire early, a later lock does not prove that.
     fn has_ended(&self, world: &World, guard: &Actor) -> bool {
         world.actors.iter().filter(|other| other.token().is_some()).any(|other| {

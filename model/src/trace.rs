@@ -88,6 +88,10 @@ impl Scenario {
             Action::Release(index, leave) => {
                 (index, format!("{} {}", letter(index), describe_release(before, index, leave)))
             }
+            Action::Delete(nodes) => {
+                let numbers: Vec<_> = (1..=8).filter(|node| nodes >> (node - 1) & 1 == 1).collect();
+                return format!("an operator deletes the key on the nodes {numbers:?}");
+            }
             Action::Expire(node) => return format!("the key on node {} expires early", node + 1),
             Action::Evict(node) => return format!("node {} evicts its counter", node + 1),
         };

@@ -31,6 +31,8 @@ pub struct Scenario {
 pub struct Faults {
     /// Keys may expire at any time.
     pub expiry: bool,
+    /// The first guard's lock may be deleted from a majority of the nodes at one instant, before its first renewal.
+    pub deletion: bool,
     /// How many counters may be evicted.
     pub evictions: u8,
     /// How many commands may be executed twice.
@@ -82,7 +84,8 @@ pub struct Actor {
     pub lock: u8,
     /// Bit set of the actors that had acquired a lock before this one started.
     pub predecessors: u8,
-    /// Bit set of the nodes on which the actor's release deleted the key. Only tracked if locks can be shared.
+    /// Bit set of the nodes on which the actor's release deleted the key, if locks can be shared, or on which
+    /// [`Action::Delete`] did.
     pub deleted: u8,
     /// Bit set of the nodes whose last reply was a grant while they had this lock's key. Cleared once the lock is held.
     pub grants: u8,
@@ -114,6 +117,8 @@ pub enum Violation {
     SharedLockDeleted,
     /// A guard holds the lock although no majority granted it.
     NoMajority,
+    /// A heal restored a lock that had been deleted from every node.
+    HealedAfterDeletion,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,6 +136,8 @@ pub enum Action {
     Renew(usize),
     Heal(usize),
     Release(usize, Leave),
+    /// An operator deletes the key from this bit set of nodes.
+    Delete(u8),
     Expire(usize),
     Evict(usize),
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::{Claim, Wakeups, release::ReleaseProgress};
+use super::{Claim, Wakeups};
 use crate::{
     error::LossReason,
     metrics::{self, Label},
@@ -29,7 +29,10 @@ pub(super) struct Lease {
     label: Label,
     /// The fencing token, or 0 for an unfenced lock.
     pub(super) token: u64,
-    pub(super) ttl: Duration,
+    /// The TTL of the last acquire or extend.
+    ttl: Duration,
+    /// The TTL with which the lock was acquired or adopted.
+    initial_ttl: Duration,
     pub(super) acquired_at: Instant,
     /// Minimum time for which the key stays, counted from `acquired_at`, even if the lock is released earlier.
     min_hold: Duration,
@@ -114,6 +117,11 @@ impl Claim {
         self.with_lease(|lease| lease.ttl).unwrap_or_default()
     }
 
+    /// The TTL that a renewal sets, unless `max_hold` limits it.
+    pub(crate) fn renewal_ttl(&self) -> Duration {
+        self.with_lease(Lease::renewal_ttl).unwrap_or_default()
+    }
+
     /// The deadline, to be compared with [`clock::now`] rather than tokio's clock. `None` if the lock was never held.
     pub(crate) fn valid_until(&self) -> Option<Instant> {
         self.with_lease(|lease| lease.valid_until)
@@ -156,11 +164,8 @@ impl Claim {
         if let (None, Some(lease)) = (earlier_loss, &mut state.lease) {
             lease.mark_lost(reason);
         }
-        let wakeups = Wakeups {
-            waiters: state.take_ready_wakers(),
-            deadline_changed: true,
-            release_progress: ReleaseProgress::default(),
-        };
+        let waiters = state.take_ready_wakers();
+        let wakeups = Wakeups { waiters, deadline_changed: true, ..Wakeups::default() };
         drop(state);
         wakeups.wake(self);
     }
@@ -237,6 +242,7 @@ impl Lease {
             label,
             token,
             ttl,
+            initial_ttl: ttl,
             acquired_at,
             min_hold: Duration::ZERO,
             done_for: None,
@@ -277,10 +283,15 @@ impl Lease {
         done.or_else(|| is_kept.then(|| (self.acquired_at + self.min_hold, Mark::Kept)))
     }
 
+    /// The TTL of a renewal. A short extend does not lower it, because the lock would then survive only short outages.
+    pub(super) fn renewal_ttl(&self) -> Duration {
+        self.ttl.max(self.initial_ttl)
+    }
+
     /// When the final warning about failing renewals is due: shortly before the deadline, while the holder can still
     /// react.
     pub(super) fn final_warning_at(&self) -> Instant {
-        let margin = self.ttl / FINAL_WARNING_DIVISOR;
+        let margin = self.renewal_ttl() / FINAL_WARNING_DIVISOR;
         self.valid_until.checked_sub(margin).unwrap_or(self.valid_until)
     }
 
@@ -315,7 +326,8 @@ impl Lease {
         drift: ClockDrift,
     ) -> Option<Extension> {
         let remaining = max_hold.saturating_sub(now.saturating_duration_since(self.acquired_at));
-        let extension = Extension { ttl: self.ttl.min(remaining), is_last: remaining <= self.ttl };
+        let ttl = self.renewal_ttl();
+        let extension = Extension { ttl: ttl.min(remaining), is_last: remaining <= ttl };
         let extends_validity = drift.deadline(now, extension.ttl) > self.valid_until;
         Some(extension)
             .filter(|_| (extends_validity || !extension.is_last) && !self.has_reached_max_hold)
@@ -345,12 +357,12 @@ mod tests {
         assert!(lease.capped_extension(acquired_at + SECOND, 11 * SECOND, drift()).is_some());
     }
 
-    /// After an `extend` with a TTL below the remaining time, the next renewal is due long before expiry and does not
-    /// move the deadline. It must still be sent.
+    /// After a long `extend` and a short one, the next renewal is due long before expiry and does not move the deadline.
+    /// It must still be sent.
     #[test]
     fn only_last_extension_must_move_deadline() {
         let (mut lease, acquired_at) = lease();
-        lease.ttl = SECOND;
+        (lease.ttl, lease.initial_ttl) = (SECOND, SECOND);
         assert!(lease.capped_extension(acquired_at, 60 * SECOND, drift()).is_some());
         assert!(lease.capped_extension(acquired_at, SECOND, drift()).is_none());
     }

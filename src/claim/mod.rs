@@ -55,6 +55,7 @@
 
 pub(crate) mod command;
 pub(crate) mod fencing;
+mod heal;
 pub(crate) mod lease;
 mod node_state;
 pub(crate) mod options;
@@ -137,6 +138,8 @@ pub(crate) struct ClaimState {
     is_forgotten: bool,
     /// Whether another guard that shares the lock has released it.
     released_by_other_guard: bool,
+    /// Whether a task is healing the lock.
+    is_healing: bool,
     /// Whether the release has ended, so that it is not sent again.
     is_finished: bool,
     /// Covers the time for which the lock is held. Closed on withdrawal.
@@ -152,6 +155,15 @@ pub(crate) struct Wakeups {
     /// Whether the deadline has moved or the lock has been lost.
     deadline_changed: bool,
     release_progress: ReleaseProgress,
+    must_start_healing: bool,
+}
+
+/// A change in a claim on which the engine must act, whether or not a task waits for the claim.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress {
+    Release(ReleaseProgress),
+    /// A node has no vote for the held lock, and no task heals it yet.
+    NeedsHealing,
 }
 
 impl Wakeups {
@@ -163,16 +175,19 @@ impl Wakeups {
         self.waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// Wakes the tasks that wait on the claim, and passes any progress of the release to `on_release`.
+    /// Wakes the tasks that wait on the claim, and passes any [`Progress`] to `on_progress`.
     pub(crate) fn wake_and_report(
         self,
         claim: &Arc<Claim>,
-        on_release: &dyn Fn(&Arc<Claim>, ReleaseProgress),
+        on_progress: &dyn Fn(&Arc<Claim>, Progress),
     ) {
-        let progress = self.release_progress;
+        let Self { release_progress, must_start_healing, .. } = self;
         self.wake(claim);
-        if progress != ReleaseProgress::default() {
-            on_release(claim, progress);
+        if release_progress != ReleaseProgress::default() {
+            on_progress(claim, Progress::Release(release_progress));
+        }
+        if must_start_healing {
+            on_progress(claim, Progress::NeedsHealing);
         }
     }
 }
@@ -187,7 +202,7 @@ impl Claim {
     ) -> Self {
         let ClaimOptions { origin, renewal, label } = options;
         let state = ClaimState {
-            node_states: (0..node_count).map(|_| NodeState::default()).collect(),
+            node_states: (0..node_count).map(|_| NodeState::new(origin)).collect(),
             majority_size: majority_size(node_count),
             latest_round: 0,
             held_mark_round: None,
@@ -199,6 +214,7 @@ impl Claim {
             attempt_failed: false,
             is_forgotten: false,
             released_by_other_guard: false,
+            is_healing: false,
             is_finished: false,
             span: Span::none(),
             waiters: ClaimWaiters::default(),
@@ -260,7 +276,7 @@ impl Claim {
         let mut state = lock(&self.state);
         let may_send = state.may_send(command);
         if may_send {
-            state.node_states[node].begin_send();
+            state.node_states[node].begin_send(command);
         }
         may_send
     }
@@ -281,7 +297,7 @@ impl Claim {
     /// Undoes `begin_send` for a command that was never written and will be retried on another connection.
     pub(crate) fn cancel_send(&self, node: usize, command: Command) {
         if command.may_set_key() {
-            lock(&self.state).node_states[node].cancel_send();
+            lock(&self.state).node_states[node].cancel_send(command);
         }
     }
 
@@ -311,7 +327,7 @@ impl Claim {
                 !self.skips_release_on(state, node),
                 "a node with a command in flight has no release scheduled"
             );
-            state.node_states[node].end_send(&outcome, connection_id);
+            state.node_states[node].end_send(request.command, &outcome, connection_id);
             if matches!(outcome, Outcome::Indeterminate(_)) {
                 wakeups.release_progress = state.require_release_retry(node);
             }
@@ -319,7 +335,9 @@ impl Claim {
                 Ok(response) => self.record_response(state, node, request, response, &mut wakeups),
                 Err(error) => LastReply::Failed(error.into()),
             };
+            let is_without_vote = matches!(reply, LastReply::NotCounted);
             state.node_states[node].record_reply(request.round, reply);
+            wakeups.must_start_healing = is_without_vote && state.begin_healing();
         } else {
             wakeups.release_progress =
                 state.record_release(node, request.round, outcome, connection_id);
@@ -363,20 +381,19 @@ impl Claim {
             state.released_by_other_guard = true;
             state.node_states.iter_mut().for_each(|node_state| node_state.vote.valid_until = None);
         }
-        let accepted_grant = grant.filter(|(token, _)| self.accepts_counter(state, *token));
+        let accepted_grant = grant.filter(|(token, _)| self.accepts_counter(state, node, *token));
         let node_state = &mut state.node_states[node];
+        let is_heal = matches!(request.command, Command::Touch { mode: TouchMode::Heal, .. });
+        if is_heal && grant.is_some() {
+            node_state.vote.record_heal();
+        }
         let reply = match (accepted_grant, grant) {
             (Some((token, ttl)), _) => {
                 node_state.record_grant(token, self.drift.deadline(request.sent_at, ttl));
-                let is_heal =
-                    matches!(request.command, Command::Touch { mode: TouchMode::Heal, .. });
-                if is_heal {
-                    node_state.vote.record_heal();
-                }
                 LastReply::Confirmed
             }
-            (None, Some(_)) => {
-                node_state.vote.invalidate();
+            (None, Some((counter, _))) => {
+                node_state.vote.record_moved_counter(counter, state.latest_round);
                 LastReply::NotCounted
             }
             (None, None) => {
@@ -395,11 +412,18 @@ impl Claim {
     /// would have raised the counters of a majority above our token. So if a majority is at exactly our token, no other
     /// client has held the lock in between.
     ///
+    /// A rival's failed attempt moves a node's counter too. Such a counter is accepted once a majority has confirmed a
+    /// round that began after the node reported it. No other client can have held the lock before that round, so the
+    /// counter is not a holder's. Any later holder would move the counters of a majority beyond the accepted values.
+    ///
     /// With a generated owner token (the attempt ID is empty), the lock is not expected to be joined, so the counter is
     /// not checked.
-    fn accepts_counter(&self, state: &ClaimState, counter: u64) -> bool {
+    fn accepts_counter(&self, state: &ClaimState, node: usize, counter: u64) -> bool {
         let token = state.lease.as_ref().map(|lease| lease.token);
-        self.identity.attempt_id.is_empty() || token.is_none_or(|token| token == counter)
+        let is_verified = |round| state.confirmed_count(round) >= state.majority_size;
+        self.identity.attempt_id.is_empty()
+            || token.is_none_or(|token| token == counter)
+            || state.node_states[node].vote.round_that_verifies(counter).is_some_and(is_verified)
     }
 
     /// Discards the votes that arrived on a connection that has since been replaced, because the node may have

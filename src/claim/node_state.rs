@@ -8,8 +8,9 @@
 use tokio::time::Instant;
 
 use super::{
-    command::{ConnectionId, Outcome, Response},
+    command::{Command, ConnectionId, Outcome, Response, TouchMode},
     fencing::CounterStatus,
+    options::Origin,
     tally::NodeRefusal,
 };
 use crate::error::NodeError;
@@ -32,6 +33,11 @@ pub(super) struct NodeState {
     in_flight: u32,
     /// Whether the node has executed, or may have executed, an acquire or touch.
     may_have_key: bool,
+    /// Whether the node has ever replied that the key is ours.
+    has_granted: bool,
+    /// How many commands may have created our key. An acquire or heal counts from when it is sent until it is known to
+    /// have had no effect. The acquire of an adopted lock counts until the node refuses the adoption.
+    possible_grants: u32,
     /// Whether a command was ever sent while another was in flight. The replies then do not show which command ran
     /// last, because a command that fails with `NOSCRIPT` is resent after the other.
     has_overlapped_commands: bool,
@@ -75,6 +81,10 @@ pub(super) enum ReleaseState {
 }
 
 impl NodeState {
+    pub(super) fn new(origin: Origin) -> Self {
+        Self { possible_grants: u32::from(origin == Origin::Adopted), ..Self::default() }
+    }
+
     /// Records that the node takes part in `round`.
     pub(super) const fn open_round(&mut self, round: u32) {
         self.sent_round = round;
@@ -107,20 +117,27 @@ impl NodeState {
     }
 
     /// Records that an acquire or touch is in flight.
-    pub(super) const fn begin_send(&mut self) {
+    pub(super) fn begin_send(&mut self, command: Command) {
+        self.possible_grants = self.possible_grants.saturating_add(command.may_grant().into());
         self.has_overlapped_commands |= self.in_flight > 0;
         self.in_flight += 1;
     }
 
     /// Undoes `begin_send` for a command that was never written.
-    pub(super) const fn cancel_send(&mut self) {
+    pub(super) fn cancel_send(&mut self, command: Command) {
+        self.possible_grants = self.possible_grants.saturating_sub(command.may_grant().into());
         debug_assert!(self.in_flight > 0, "only a command in flight can be cancelled");
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
     /// Records the outcome of an acquire or touch. `in_flight` is unchanged for an unsent command, which was never
     /// counted, and for a timed-out command, which may still get a reply.
-    pub(super) fn end_send(&mut self, outcome: &Outcome, connection_id: ConnectionId) {
+    pub(super) fn end_send(
+        &mut self,
+        command: Command,
+        outcome: &Outcome,
+        connection_id: ConnectionId,
+    ) {
         match outcome {
             Outcome::Replied(_) => self.connection_id = connection_id,
             Outcome::Indeterminate(_) | Outcome::NotApplied(_) => {}
@@ -129,6 +146,30 @@ impl NodeState {
         debug_assert!(self.in_flight > 0, "each sent command has at most one final outcome");
         self.in_flight = self.in_flight.saturating_sub(1);
         self.may_have_key |= !matches!(outcome, Outcome::NotApplied(_));
+
+        let is_adoption = matches!(command, Command::Touch { mode: TouchMode::Adopt, .. });
+        let rules_out_grant = match outcome {
+            Outcome::Replied(Response::Granted { .. } | Response::AlreadyOwned { .. }) => {
+                self.has_granted = true;
+                false
+            }
+            Outcome::Replied(_) => command.may_grant() || is_adoption,
+            Outcome::NotApplied(_) => command.may_grant(),
+            _ => false,
+        };
+        self.possible_grants = self.possible_grants.saturating_sub(rules_out_grant.into());
+    }
+
+    /// Whether the node has had this claim's key, or may have had it.
+    pub(super) const fn may_have_granted(&self) -> bool {
+        self.has_granted || self.possible_grants > 0
+    }
+
+    /// Whether the node's last reply left it without a vote, and a heal or a later round may change that.
+    pub(super) const fn needs_healing(&self) -> bool {
+        matches!(self.last_reply, LastReply::NotCounted)
+            && self.vote.valid_until.is_none()
+            && self.vote.heal_count < MAX_HEALS
     }
 
     /// Closes `round` with `reply`. A late reply to an earlier round, which can arrive on another connection, does not
@@ -240,6 +281,16 @@ pub(crate) struct Vote {
     refusal_kind: Option<RefusalKind>,
     /// How many times the key was recreated on this node.
     heal_count: u32,
+    /// Boxed because most nodes have none.
+    moved_counter: Option<Box<MovedCounter>>,
+}
+
+/// A fencing counter other than the lock's token, which the node has reported for a held lock with a chosen owner.
+#[derive(Clone, Debug)]
+struct MovedCounter {
+    counter: u64,
+    /// The first round that began after the report.
+    next_round: u32,
 }
 
 /// Why a node replied that the key is not ours.
@@ -267,10 +318,20 @@ impl Vote {
         self.valid_until = None;
     }
 
-    /// Records that the key is ours, but that the node's reply does not count as a vote.
-    pub(super) const fn invalidate(&mut self) {
+    /// Records that the key is ours, but that the reply is no vote because of the node's `counter`.
+    pub(super) fn record_moved_counter(&mut self, counter: u64, latest_round: u32) {
         self.refusal_kind = None;
         self.valid_until = None;
+        if self.round_that_verifies(counter).is_none() {
+            self.moved_counter =
+                Some(MovedCounter { counter, next_round: latest_round + 1 }.into());
+        }
+    }
+
+    /// The round from which a majority's confirmation makes `counter` acceptable, if the node has reported it before.
+    pub(super) fn round_that_verifies(&self, counter: u64) -> Option<u32> {
+        let moved = self.moved_counter.as_ref()?;
+        (moved.counter == counter).then_some(moved.next_round)
     }
 
     const fn token(&self) -> Option<u64> {

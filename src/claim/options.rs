@@ -88,7 +88,7 @@ impl RenewalConfig {
 
     /// The time between renewals, with jitter applied.
     fn interval(&self, ttl: Duration, validity: Duration) -> Duration {
-        // `extend` may have changed the TTL since `every` was validated.
+        // With a large drift allowance, `every` may not fit the validity.
         let every = self.every.filter(|every| *every <= max_interval(ttl, validity));
         let interval = every.unwrap_or_else(|| (ttl / 3).min(validity / 2));
         interval.mul_f64(1.0 - self.jitter / 10.0)

@@ -1,8 +1,8 @@
 //! The renewal state of a claim: when the next renewal is due, what it sends, and how often failures are reported.
 //!
 //! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *touch* runs touch.lua, which checks or
-//! extends a lock; it is unrelated to Redis's `TOUCH`. To *heal* a node is to recreate the key there after it has gone
-//! missing. The *final warning* is a last report of failing renewals, shortly before expiry.
+//! extends a lock; it is unrelated to Redis's `TOUCH`. The *final warning* is a last report of failing renewals,
+//! shortly before expiry.
 
 use std::{collections::BTreeSet, error::Error as _, time::Duration};
 
@@ -36,7 +36,8 @@ impl Claim {
 
     /// When the next renewal is due under `renewal`.
     pub(crate) fn renewal_due_at(&self, renewal: &RenewalConfig, now: Instant) -> Option<Instant> {
-        let (ttl, valid_until) = self.with_lease(|lease| (lease.ttl, lease.valid_until))?;
+        let (ttl, valid_until) =
+            self.with_lease(|lease| (lease.renewal_ttl(), lease.valid_until))?;
         let validity = self.drift.usable_ttl(ttl);
         // Count from when the last extension was sent. Its reply may have arrived much later.
         let extended_at = valid_until.checked_sub(validity)?.min(now);
@@ -46,7 +47,7 @@ impl Claim {
     /// The extension for a renewal at `now`, or `None` if `max_hold` allows no further extension.
     pub(crate) fn next_extension(&self, now: Instant) -> Option<Extension> {
         let Some(max_hold) = self.renewal().and_then(|renewal| renewal.max_hold) else {
-            return Some(Extension { ttl: self.ttl(), is_last: false });
+            return Some(Extension { ttl: self.renewal_ttl(), is_last: false });
         };
         self.with_lease(|lease| lease.capped_extension(now, max_hold, self.drift))?
     }
@@ -55,15 +56,6 @@ impl Claim {
     pub(crate) fn touch_command(&self, ttl: Duration, mode: TouchMode) -> Command {
         self.raise_max_expiry(clock::now(), ttl);
         Command::Touch { ttl: Some(ttl), token: self.fencing_token().get(), mode }
-    }
-
-    /// Returns the nodes on which to recreate the missing key. From now on, these nodes count as possibly having it.
-    pub(crate) fn take_nodes_to_heal(&self) -> Vec<usize> {
-        let mut state = lock(&self.state);
-        let node_states = state.node_states.iter_mut().enumerate();
-        node_states
-            .filter_map(|(node, node_state)| node_state.vote.begin_heal().then_some(node))
-            .collect()
     }
 
     /// Records that a renewal succeeded.

@@ -39,7 +39,6 @@ impl ClaimState {
             }
             Condition::NodeOutcome { node, round } => self.node_states[node].has_outcome(round),
             Condition::RoundDecided { round } => self.is_round_decided(round),
-            Condition::RoundComplete { round } => !self.is_round_open(round),
             Condition::HeldMarkDecided => self.held_mark_round.is_none_or(|round| {
                 self.reached_count(round) >= self.majority_size || !self.is_round_open(round)
             }),

@@ -32,8 +32,6 @@ pub(crate) enum Condition {
     NodeOutcome { node: usize, round: u32 },
     /// A majority has confirmed `round`, or it is certain that no majority will.
     RoundDecided { round: u32 },
-    /// Every node has replied or failed in `round`.
-    RoundComplete { round: u32 },
     /// The command that marks the lock as held has a reply from a majority or an outcome on every node, or the lock
     /// needs no such mark.
     HeldMarkDecided,

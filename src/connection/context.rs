@@ -18,9 +18,8 @@ use tokio::{sync::oneshot, time::Instant};
 use super::established::{OutgoingRequest, Query, Replies};
 use crate::{
     claim::{
-        Claim, Wakeups,
+        Claim, Progress, Wakeups,
         command::{ConnectionId, Outcome},
-        release::ReleaseProgress,
     },
     error::NodeError,
     metrics,
@@ -29,8 +28,8 @@ use crate::{
     targets,
 };
 
-/// Called when the release of a claim makes progress. It is called with no mutex held and must not block.
-pub(crate) type OnRelease = Arc<dyn Fn(&Arc<Claim>, ReleaseProgress) + Send + Sync>;
+/// Called when an outcome changes a claim so that the engine must act. It is called with no mutex held and must not block.
+pub(crate) type OnProgress = Arc<dyn Fn(&Arc<Claim>, Progress) + Send + Sync>;
 
 /// The data that all connections from one manager to one node share.
 pub(super) struct NodeContext {
@@ -41,7 +40,7 @@ pub(super) struct NodeContext {
     /// The node's database number, which is recorded when a connection is opened.
     pub(super) database: Arc<Database>,
     pub(super) reachability: ReachabilityLog,
-    pub(super) on_release: OnRelease,
+    pub(super) on_progress: OnProgress,
 }
 
 /// Wake-ups, log events and metrics that are collected under a mutex and run later by [`NodeContext::run_deferred`].
@@ -100,7 +99,7 @@ impl NodeContext {
             let _sent = reply_tx.send(replies);
         }
         for (claim, wakeups) in deferred.claims.drain(..) {
-            wakeups.wake_and_report(&claim, &*self.on_release);
+            wakeups.wake_and_report(&claim, &*self.on_progress);
         }
         for (request, failure) in mem::take(&mut deferred.rejected) {
             self.reject(request, failure);

@@ -62,7 +62,7 @@ use tokio::{
 };
 
 use self::{
-    context::{NodeContext, OnRelease, ReachabilityLog},
+    context::{NodeContext, OnProgress, ReachabilityLog},
     duplicates::DuplicateDetector,
     established::{ClaimCommand, OutgoingRequest, Query, Replies, SendError, WriteMode},
     quarantine::RestartTracker,
@@ -118,11 +118,12 @@ impl ManagedConnection {
         connector: Connector,
         database: Arc<Database>,
         settings: &Settings,
-        (on_reconnect, on_release): (OnReconnect, OnRelease),
+        (on_reconnect, on_progress): (OnReconnect, OnProgress),
     ) -> Self {
         let reachability = ReachabilityLog::new(name.clone());
         let node_timeout = settings.node_timeout;
-        let context = NodeContext { name, index, node_timeout, database, reachability, on_release };
+        let context =
+            NodeContext { name, index, node_timeout, database, reachability, on_progress };
         let shared = Shared {
             context: Arc::new(context),
             connector,

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{runtime::Handle, time::Instant};
 use tracing::Span;
 
-use super::{Engine, events::warn_unreported_loss};
+use super::{Engine, events::warn_unreported_loss, heal};
 use crate::{
     claim::{Claim, command::Identity, options::ClaimOptions, wait::Condition},
     error::{Error, Result},
@@ -127,6 +127,9 @@ impl ClaimGuard {
         }
         // Checked after `try_hold`: either `close` sees the held lock, or this check sees that the manager is closed.
         self.engine.check_open()?;
+        if claim.begin_healing() {
+            heal::spawn(&self.engine.quorum, claim, &self.engine.settings.background);
+        }
         self.engine.schedule_renewal(claim);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use super::Engine;
+use super::{Engine, heal::heal_after};
 use crate::{
     claim::{Claim, command::TouchMode, wait::Condition},
     error::{Error, LossReason, Result},
@@ -56,12 +56,16 @@ pub(crate) async fn extend_once(
     check_held(claim)?;
     let quorum = &engine.quorum;
     // Safety rule 5 (docs/proofs.md): before sending, `touch_command` records how late the key may now expire, and the
-    // clock is read. An extend never creates a key, and succeeds only with a majority: confirmations from a minority
-    // cannot move the lock's deadline.
+    // clock is read. An extend succeeds only with a majority: confirmations from a minority cannot move the lock's
+    // deadline.
     let command = claim.touch_command(ttl, TouchMode::Extend);
     let sent_at = clock::now();
     let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
     quorum.wait_for(claim, Condition::RoundDecided { round }, None).await;
+    if claim.read(|state| state.confirmed_count(round)) < quorum.majority_size() {
+        // A node that never granted the lock can take the place of one that has failed.
+        Box::pin(heal_after(quorum, claim, round)).await;
+    }
     let valid_until = engine.settings.clock_drift.deadline(sent_at, ttl);
     // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
     // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.

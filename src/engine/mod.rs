@@ -6,6 +6,7 @@
 pub(crate) mod claim_guard;
 mod events;
 pub(crate) mod extend;
+mod heal;
 pub(crate) mod outage;
 pub(crate) mod queue;
 pub(crate) mod quorum;
@@ -24,7 +25,7 @@ use tokio::runtime::Handle;
 
 use self::{queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes, turns::Turns};
 use crate::{
-    claim::{Claim, options::RenewalConfig},
+    claim::{Claim, Progress, options::RenewalConfig},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,
@@ -55,12 +56,15 @@ impl Engine {
         let queues = Arc::<Queues>::default();
         let registry = Arc::new_cyclic(|registry: &Weak<Registry>| {
             let registry = registry.clone();
-            let on_release = move |claim: &Arc<Claim>, progress| {
-                if let Some(registry) = registry.upgrade() {
-                    registry.on_release_progress(claim, progress);
+            let background = settings.background.clone();
+            let on_progress = move |claim: &Arc<Claim>, progress| {
+                let Some(registry) = registry.upgrade() else { return };
+                match progress {
+                    Progress::Release(progress) => registry.on_release_progress(claim, progress),
+                    Progress::NeedsHealing => heal::spawn(registry.quorum(), claim, &background),
                 }
             };
-            let quorum = Quorum::new(nodes, &settings, &queues, Arc::new(on_release));
+            let quorum = Quorum::new(nodes, &settings, &queues, Arc::new(on_progress));
             Registry::new(quorum, queues.clone(), &settings)
         });
         let quorum = registry.quorum().clone();

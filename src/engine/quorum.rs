@@ -20,7 +20,7 @@ use crate::{
         command::{Command, Notice, Request},
         wait::Condition,
     },
-    connection::{context::OnRelease, duplicates::DuplicateDetector, established::WriteMode},
+    connection::{context::OnProgress, duplicates::DuplicateDetector, established::WriteMode},
     node::{
         Node,
         client::{Callbacks, NodeClient, NodeSubscription},
@@ -39,19 +39,19 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// Creates a client for each node. Release notices and reconnects are forwarded to `queues`. `on_release` is called
-    /// when a majority confirms a release, and when a round of releases ends.
+    /// Creates a client for each node. Release notices and reconnects are forwarded to `queues`. `on_progress` is
+    /// called when a release makes progress, and when a lock needs healing.
     pub(super) fn new(
         nodes: Vec<Node>,
         settings: &Settings,
         queues: &Arc<Queues>,
-        on_release: OnRelease,
+        on_progress: OnProgress,
     ) -> Arc<Self> {
         Arc::new_cyclic(|weak: &Weak<Self>| {
             let on_notice = notice_handler(weak.clone(), queues.clone());
             let wait_queues = queues.clone();
             let on_reconnected = Arc::new(move || wait_queues.on_reconnected());
-            let callbacks = Callbacks { on_notice, on_reconnect: on_reconnected, on_release };
+            let callbacks = Callbacks { on_notice, on_reconnect: on_reconnected, on_progress };
             let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
             let duplicates = Arc::new(DuplicateDetector::new(names));
             let make_client = |(index, node): (usize, &Node)| {

@@ -253,11 +253,18 @@ impl Attempt {
         self.0.check_valid().is_ok()
     }
 
-    /// Returns the nodes on which the key is missing and should be recreated with [`Ask::Heal`]. Marks them as being
-    /// healed.
+    /// Returns the nodes on which the key is missing and should be recreated with [`Ask::Heal`], given the replies to
+    /// the extends of `round`. Marks them as being healed.
+    #[must_use]
+    pub fn to_heal_after(&self, round: u32) -> Vec<usize> {
+        self.0.take_nodes_to_heal(round).to_vec()
+    }
+
+    /// Like [`to_heal_after`](Self::to_heal_after), but any earlier confirmation counts, including the grants of the
+    /// acquire. That can revive a lock that has been deleted.
     #[must_use]
     pub fn to_heal(&self) -> Vec<usize> {
-        self.0.take_nodes_to_heal()
+        self.to_heal_after(1)
     }
 
     /// Starts the release, and requests that it leave `leave` under the key. Returns the release's round, nodes and

@@ -182,7 +182,11 @@ impl LockGuard {
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
     ///
-    /// It never shortens the lock's life and never restores a key that is gone.
+    /// It never shortens the lock's life and never revives a lock that is gone. On a quorum, it
+    /// [restores the key](crate::guide::using#healing) on a minority of nodes that lack it.
+    ///
+    /// Later renewals use `ttl` if it is longer than the request's TTL, and the request's TTL otherwise. After a long
+    /// extend, a crash therefore blocks others for longer.
     ///
     /// # Cancel safety
     ///
@@ -287,8 +291,8 @@ impl LockGuard {
     /// expires, the loss is logged and reported to [`on_renewal`](crate::LockRequest::on_renewal).
     ///
     /// This method never waits for Redis, and works on any thread, with or without a runtime. A renewal that has
-    /// already begun is not cancelled: it may still restore the key on a node, move
-    /// [`valid_until`](Self::valid_until) once more, and be reported to `on_renewal`. It is not retried.
+    /// already begun is not cancelled: it may still move [`valid_until`](Self::valid_until) once more, and be
+    /// reported to `on_renewal`. It is not retried.
     ///
     /// ```
     /// # use redlatch::{LockManager, LossReason};

@@ -186,9 +186,7 @@ macro_rules! setters {
         ///
         /// The interval must be more than zero and less than the TTL, or acquiring fails with
         /// [`Error::Config`](crate::Error::Config). An interval longer than four fifths of the TTL is shortened to four
-        /// fifths, with a warning in the log, so that a late or retried renewal still completes in time. If you later
-        /// extend the lock with a TTL that is too short for the interval, the lock is renewed every third of the new
-        /// TTL.
+        /// fifths, with a warning in the log, so that a late or retried renewal still completes in time.
         ///
         /// ```
         /// # use std::time::Duration;

@@ -20,7 +20,7 @@ use crate::{
         command::{Command, ConnectionId, Identity, Request, Response},
     },
     connection::{
-        ManagedConnection, OnReconnect, context::OnRelease, duplicates::DuplicateDetector,
+        ManagedConnection, OnReconnect, context::OnProgress, duplicates::DuplicateDetector,
         established::WriteMode,
     },
     error::NodeError,
@@ -52,7 +52,7 @@ pub(crate) enum NodeSubscription {
 pub(crate) struct Callbacks {
     pub(crate) on_notice: OnNotice,
     pub(crate) on_reconnect: OnReconnect,
-    pub(crate) on_release: OnRelease,
+    pub(crate) on_progress: OnProgress,
 }
 
 impl Node {
@@ -62,7 +62,7 @@ impl Node {
         index: usize,
         duplicates: &Arc<DuplicateDetector>,
         settings: &Settings,
-        Callbacks { on_notice, on_reconnect, on_release }: Callbacks,
+        Callbacks { on_notice, on_reconnect, on_progress }: Callbacks,
     ) -> NodeClient {
         let backend = match &self.kind {
             Kind::Memory(store) => {
@@ -76,7 +76,7 @@ impl Node {
                     background,
                     on_notice,
                     on_reconnect,
-                    on_release,
+                    on_progress,
                 })
             }
             Kind::Redis(connector) => {
@@ -86,7 +86,7 @@ impl Node {
                 let shared_database = database.clone();
                 let duplicates = duplicates.clone();
                 let node_id = (name(), index);
-                let callbacks = (on_reconnect, on_release);
+                let callbacks = (on_reconnect, on_progress);
                 let connection = ManagedConnection::new(
                     node_id,
                     duplicates,

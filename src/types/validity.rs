@@ -62,6 +62,13 @@ impl ClockDrift {
         ttl.saturating_sub(self.allowance(ttl))
     }
 
+    /// The longest TTL, in whole milliseconds, whose usable part is at most `validity`. `None` if that is zero.
+    pub(crate) fn longest_ttl_within(self, validity: Duration) -> Option<Duration> {
+        let ttl = validity.saturating_add(self.floor).div_f64(1.0 - self.factor);
+        let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| *millis > 0)?;
+        Some(Duration::from_millis(millis))
+    }
+
     /// The instant at which a node's vote stops being valid, given when the command was sent and the key's TTL on that
     /// node.
     pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {

@@ -1,6 +1,7 @@
 //! Tests of how replies affect a claim's lease and renewal, and helpers for the submodules. The terms are defined in
 //! the documentation of the `claim` module.
 
+mod heal;
 mod release;
 mod tally;
 
@@ -305,24 +306,6 @@ async fn touch_command_carries_token_and_raises_max_expiry() {
     assert_eq!(claim.max_expiry(), start + TTL + SECOND);
 }
 
-#[tokio::test(start_paused = true)]
-async fn missing_key_is_healed_limited_number_of_times() {
-    let claim = held(NO_ID);
-    assert!(grants(&claim, 2) && claim.take_nodes_to_heal().is_empty());
-    let mut heals = 0;
-    loop {
-        refuses(&claim, 2);
-        if claim.take_nodes_to_heal() != [2] {
-            break;
-        }
-        let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Heal };
-        assert!(responds(&claim, 2, heal, Response::Granted { token: 7 }));
-        heals += 1;
-        assert!(heals < 100, "healing never stops");
-    }
-    assert!(heals > 1);
-}
-
 /// A reply to an older command can arrive late on another connection, after the node's state has changed.
 #[tokio::test(start_paused = true)]
 async fn stale_reply_to_older_round_is_ignored() {
@@ -330,7 +313,7 @@ async fn stale_reply_to_older_round_is_ignored() {
     let older = send(&claim, 2, EXTEND);
     assert!(responds_ours(&claim, 2, 7));
     record(&claim, 2, older, Outcome::Replied(Response::Gone));
-    assert!(claim.take_nodes_to_heal().is_empty());
+    assert!(claim.take_nodes_to_heal(1).is_empty());
     refuses(&claim, 0);
     assert!(claim.check_valid().is_ok(), "node 2 still has its vote");
 }

@@ -63,7 +63,7 @@ async fn unsent_renewal_after_withdrawal_does_not_close_release_round() {
 async fn round_completes_when_withdrawal_blocks_its_command() {
     let claim = held(NO_ID);
     let round = claim.begin_round(2..3);
-    let mut wait = Box::pin(claim.wait(Condition::RoundComplete { round }));
+    let mut wait = Box::pin(claim.wait(Condition::NodeOutcome { node: 2, round }));
     assert!(wait.as_mut().now_or_never().is_none());
     claim.withdraw();
     record(
@@ -275,14 +275,4 @@ fn attempt_is_defeated_only_when_majority_is_impossible() {
     };
     assert!(is_defeated(&[No("a"), No("a"), Nothing]));
     assert!(!is_defeated(&[No("a"), Yes, Nothing]) && !is_defeated(&[No("a"), Yes, Yes]));
-}
-
-#[test]
-fn round_is_unanimous_only_when_all_nodes_confirm() {
-    for (last, is_unanimous) in [(Yes, true), (Nothing, false), (No("a"), false)] {
-        assert_eq!(
-            attempt_with(&[Yes, Yes, last]).read(|state| state.is_unanimous(1)),
-            is_unanimous
-        );
-    }
 }

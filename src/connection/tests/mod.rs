@@ -56,7 +56,7 @@ fn node_context() -> Arc<NodeContext> {
         index: 0,
         node_timeout: NODE_TIMEOUT,
         database: Arc::default(),
-        on_release: Arc::new(|_, _| {}),
+        on_progress: Arc::new(|_, _| {}),
     })
 }
 

@@ -1,8 +1,7 @@
 //! Automatic renewal: tracks when each lock is due, extends due locks in batches and reports expired ones.
 //!
 //! A lock's *claim* is its local state, and its *deadline* is the end of its validity. A *round* sends one command to a
-//! set of nodes. A renewal is *decided* once a majority has confirmed it, or it is certain that no majority will. To
-//! *heal* a lock is to recreate its key on the minority of nodes that have lost it, for example in a restart.
+//! set of nodes. A renewal is *decided* once a majority has confirmed it, or it is certain that no majority will.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +29,6 @@ use crate::{
         Claim,
         command::{Command, TouchMode},
         lease::Extension,
-        schedule::RenewalMode,
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -291,8 +289,7 @@ impl Scheduler {
     }
 }
 
-/// Renews a batch of locks, with one socket write per node. Then heals the locks whose key is missing on a minority of
-/// the nodes.
+/// Renews a batch of locks, with one socket write per node.
 async fn renew(
     quorum: Arc<Quorum>,
     mut renewals: Vec<PendingRenewal>,
@@ -312,7 +309,7 @@ async fn renew(
         let sent_at = clock::now();
         for renewal in &mut renewals {
             renewal.extension.adjust_for_delay(sent_at.saturating_duration_since(assembled_at));
-            let touch = renewal.touch_command(TouchMode::Extend);
+            let touch = renewal.touch_command();
             renewal.round = quorum.send_round_with(
                 &renewal.claim,
                 0..quorum.node_count(),
@@ -328,9 +325,6 @@ async fn renew(
                 None,
             )
             .await;
-        for renewal in &renewals {
-            renewal.heal(&quorum).await;
-        }
     }
     .instrument(span)
     .await;
@@ -374,16 +368,15 @@ async fn report_results(
 struct PendingRenewal {
     claim: Arc<Claim>,
     extension: Extension,
-    /// The lock's deadline before this renewal. The lock may only be healed before this time.
+    /// The lock's deadline before this renewal.
     old_deadline: Instant,
     /// The number of the round that carries this renewal. It is 0 until the renewal is sent.
     round: u32,
 }
 
 impl PendingRenewal {
-    /// The command that extends the lock (or heals it, depending on `mode`) by this renewal's TTL.
-    fn touch_command(&self, mode: TouchMode) -> Command {
-        self.claim.touch_command(self.extension.ttl, mode)
+    fn touch_command(&self) -> Command {
+        self.claim.touch_command(self.extension.ttl, TouchMode::Extend)
     }
 
     /// The condition that is met once this renewal is decided.
@@ -393,43 +386,6 @@ impl PendingRenewal {
 
     fn is_confirmed(&self, majority_size: usize) -> bool {
         self.claim.read(|state| state.confirmed_count(self.round)) >= majority_size
-    }
-
-    /// Restores the key on the nodes that have lost it, provided that a majority still holds it.
-    async fn heal(&self, quorum: &Quorum) {
-        let claim = &self.claim;
-        if claim.read(|state| state.is_unanimous(self.round)) {
-            return;
-        }
-        quorum.wait_for(claim, Condition::RoundComplete { round: self.round }, None).await;
-        // Safety rule 5 (docs/proofs.md): compare with the deadline from before this renewal. Once that deadline has
-        // passed, another client may have found the lock expired and acquired it on other nodes, and a restored key
-        // would block that client.
-        let is_in_time = clock::now() < self.old_deadline;
-        if !self.is_confirmed(quorum.majority_size()) || !is_in_time || claim.check_valid().is_err()
-        {
-            return;
-        }
-        if claim.renewal_mode() == RenewalMode::Stopped {
-            return;
-        }
-        let nodes_to_heal = claim.take_nodes_to_heal();
-        for node in &nodes_to_heal {
-            tracing::debug!(
-                target: targets::LOCK,
-                key = claim.key(),
-                node = quorum.node(*node).name(),
-                "lock restored"
-            );
-        }
-        if !nodes_to_heal.is_empty() {
-            quorum.send_round(
-                claim,
-                nodes_to_heal,
-                self.touch_command(TouchMode::Heal),
-                clock::now(),
-            );
-        }
     }
 
     /// Reports the result of the renewal and adds the lock's next timers to `timers`.
@@ -488,7 +444,7 @@ impl PendingRenewal {
             emit_failed(claim, summary, remaining);
         }
         // The lower bound of `ttl / 50` prevents hundreds of retries just before the lock expires.
-        now + (remaining / 10).max(claim.ttl() / 50).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+        now + (remaining / 10).max(claim.renewal_ttl() / 50).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     }
 }
 

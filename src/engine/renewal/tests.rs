@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 #[cfg(feature = "test-util")]
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{advance, timeout};
+use tokio::time::{advance, sleep, timeout};
 
 use super::*;
 use crate::{
@@ -94,7 +94,7 @@ fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
     let deadline = claim.valid_until().unwrap();
     let mut item =
         PendingRenewal { claim: claim.clone(), extension, old_deadline: deadline, round: 0 };
-    let (command, sent) = (item.touch_command(TouchMode::Extend), clock::now());
+    let (command, sent) = (item.touch_command(), clock::now());
     item.round = claim.begin_round(0..3);
     let request = Request { command, round: item.round, sent_at: sent };
     for node in 0..3 {
@@ -291,40 +291,8 @@ async fn renewal_heals_key_lost_on_minority() {
     let guard = fixture.lock_and_schedule("k").await;
     fixture.delete_on_first_node(&guard).await;
     fixture.next_batch().await.unwrap().await;
+    sleep(SECOND).await;
     assert!(fixture.is_on_first_node(&guard).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn renewal_does_not_heal_after_previous_deadline() {
-    let mut fixture = Fixture::new(3);
-    let guard = fixture.lock_and_schedule("k").await;
-    let (batch, deadline) = (fixture.next_batch().await.unwrap(), guard.valid_until());
-    guard.extend(2 * TTL).await.unwrap();
-    fixture.delete_on_first_node(&guard).await;
-    advance(deadline - Instant::now()).await;
-    batch.await;
-    assert!(guard.is_valid() && !fixture.is_on_first_node(&guard).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn renewal_heals_only_if_majority_confirmed() {
-    for (confirmed, is_restored) in [(1, false), (2, true)] {
-        let fixture = Fixture::new(3);
-        let guard = fixture.lock("k", TTL, |_, _| {}).await;
-        fixture.delete_on_first_node(&guard).await;
-        let claim = guard.claim();
-        let request = Request {
-            command: claim.touch_command(TTL, TouchMode::Extend),
-            round: 0,
-            sent_at: clock::now(),
-        };
-        let mut item = item(&guard, 0);
-        let nodes = &fixture.scheduler.quorum;
-        // Node 0 has lost the key, and `confirmed` other nodes confirm the renewal.
-        item.round = nodes.send_round(claim, 0..=confirmed, request.command, request.sent_at);
-        item.heal(nodes).await;
-        assert_eq!(fixture.is_on_first_node(&guard).await, is_restored);
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -339,6 +307,7 @@ async fn lock_lost_during_renewal_is_not_healed() {
     fixture.scheduler.add(guard.claim());
     fixture.delete_on_first_node(&guard).await;
     fixture.next_batch().await.unwrap().await;
+    sleep(SECOND).await;
     assert!(!guard.is_valid() && !fixture.is_on_first_node(&guard).await);
 }
 
@@ -461,11 +430,14 @@ async fn start_stop_cycles_do_not_accumulate_timers_or_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_stopped_during_renewal_is_not_healed() {
+async fn healing_does_not_prolong_lock_stopped_during_renewal() {
     let mut fixture = Fixture::new(3);
     let guard = fixture.lock("k", TTL, |claim, _| claim.stop_renewal()).await;
     fixture.scheduler.add(guard.claim());
     fixture.delete_on_first_node(&guard).await;
     fixture.next_batch().await.unwrap().await;
-    assert!(guard.is_valid() && !fixture.is_on_first_node(&guard).await);
+    let deadline = guard.valid_until();
+    sleep(SECOND).await;
+    assert!(fixture.is_on_first_node(&guard).await);
+    assert_eq!(guard.valid_until(), deadline);
 }

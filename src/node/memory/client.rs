@@ -17,7 +17,7 @@ use crate::{
         Claim,
         command::{Command, ConnectionId, Identity, Outcome, Request, Response},
     },
-    connection::{OnReconnect, context::OnRelease},
+    connection::{OnReconnect, context::OnProgress},
     error::NodeError,
     node::{
         read::{Peek, Search},
@@ -37,7 +37,7 @@ pub(crate) struct MemoryClient {
     pub(crate) on_notice: OnNotice,
     /// Called when the node recovers from being down or hung.
     pub(crate) on_reconnect: OnReconnect,
-    pub(crate) on_release: OnRelease,
+    pub(crate) on_progress: OnProgress,
 }
 
 impl MemoryClient {
@@ -188,6 +188,6 @@ impl Drop for MemoryCall {
         });
         let wakeups =
             claim.record_outcome(client.index, *request, ConnectionId::default(), outcome);
-        wakeups.wake_and_report(claim, &*client.on_release);
+        wakeups.wake_and_report(claim, &*client.on_progress);
     }
 }

@@ -2,6 +2,8 @@
 
 mod auto_renew;
 mod batching;
+#[cfg(feature = "test-util")]
+mod healing;
 mod loss;
 mod loss_signal;
 #[cfg(feature = "test-util")]

@@ -1,0 +1,221 @@
+//! Healing: a lock on a quorum is restored on the nodes that lack it, so that it survives the failure of any minority.
+
+use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
+use tokio::time::sleep;
+
+use crate::support::{Fixture, eventually, secs};
+
+type Kind = fn(LockRequest) -> LockRequest;
+
+const PLAIN: Kind = |request| request;
+const CHOSEN_OWNER: Kind = |request| request.owner(OwnerToken::new("deploy-4711").unwrap());
+const GENERATED_OWNERS: [Kind; 3] = [PLAIN, LockRequest::shared, LockRequest::unfenced];
+const ALL_KINDS: [Kind; 4] = [PLAIN, LockRequest::shared, LockRequest::unfenced, CHOSEN_OWNER];
+
+struct Nodes {
+    nodes: Vec<Node>,
+    faults: Vec<Faults>,
+}
+
+impl Nodes {
+    fn new(count: usize) -> Self {
+        let (nodes, faults) = (0..count).map(|_| Node::in_memory_with_faults()).unzip();
+        Self { nodes, faults }
+    }
+
+    fn request(&self) -> LockRequest {
+        LockManager::quorum(self.nodes.clone()).build().unwrap().lock("k").ttl(secs(30))
+    }
+
+    fn single(&self, node: usize) -> LockManager {
+        LockManager::single(self.nodes[node].clone()).build().unwrap()
+    }
+
+    const fn majority(&self) -> usize {
+        self.nodes.len() / 2 + 1
+    }
+
+    /// Acquires the lock on the first majority of the nodes, while the others are down.
+    async fn acquire_without_minority(&self, request: LockRequest) -> LockGuard {
+        self.faults[self.majority()..].iter().for_each(Faults::down);
+        let guard = request.await.unwrap();
+        self.faults.iter().for_each(Faults::up);
+        guard
+    }
+
+    /// Moves the node's counter past the lock's token, as the failed attempt of another client does.
+    async fn move_counter(&self, node: usize) {
+        self.single(node).lock("k").await.unwrap().release().await.unwrap();
+    }
+
+    async fn has_key(&self, node: usize) -> bool {
+        self.single(node).inspect("k").await.unwrap().is_held()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewed_lock_on_bare_majority_survives_failed_minority_in_memory() {
+    for (count, fail) in [(3, Faults::down as fn(&Faults)), (3, Faults::hang), (5, Faults::down)] {
+        for kind in ALL_KINDS {
+            let nodes = Nodes::new(count);
+            let guard = nodes.acquire_without_minority(kind(nodes.request()).auto_renew()).await;
+            nodes.faults[..count / 2].iter().for_each(fail);
+            sleep(secs(100)).await;
+            assert!(guard.is_valid(), "{count} nodes: {guard:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_with_ttl_below_node_timeout_survives_hung_node_in_memory() {
+    let nodes = Nodes::new(3);
+    let manager = LockManager::quorum(nodes.nodes.clone()).node_timeout(secs(10)).build().unwrap();
+    let guard = nodes.acquire_without_minority(manager.lock("k").ttl(secs(1)).auto_renew()).await;
+    nodes.faults[0].hang();
+    sleep(secs(30)).await;
+    assert!(guard.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_extend_on_bare_majority_succeeds_with_failed_minority_in_memory() {
+    for kind in GENERATED_OWNERS {
+        let nodes = Nodes::new(3);
+        let guard = nodes.acquire_without_minority(kind(nodes.request())).await;
+        nodes.move_counter(2).await;
+        nodes.faults[0].down();
+        guard.try_extend(secs(60)).await.unwrap();
+        assert!(guard.remaining() > secs(59));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_won_against_rival_is_healed_before_its_first_renewal_in_memory() {
+    for kind in ALL_KINDS {
+        let nodes = Nodes::new(3);
+        let rival = nodes.single(2).lock("k").await.unwrap();
+        let guard = kind(nodes.request()).auto_renew().await.unwrap();
+        rival.release().await.unwrap();
+        nodes.move_counter(2).await;
+        sleep(secs(1)).await;
+        assert!(nodes.has_key(2).await);
+        nodes.faults[0].down();
+        sleep(secs(100)).await;
+        assert!(guard.is_valid(), "{guard:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn extended_lock_survives_restart_of_each_node_in_turn_in_memory() {
+    for kind in ALL_KINDS {
+        let nodes = Nodes::new(3);
+        let guard = kind(nodes.request()).await.unwrap();
+        let extend_and_work = async || {
+            guard.extend(secs(30)).await.unwrap();
+            sleep(secs(20)).await;
+        };
+        for (node, faults) in nodes.faults.iter().enumerate().cycle().take(6) {
+            faults.down();
+            extend_and_work().await;
+            extend_and_work().await;
+            faults.up();
+            nodes.move_counter(node).await;
+            extend_and_work().await;
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn healing_lasts_as_long_as_lock_and_does_not_prolong_it_in_memory() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.acquire_without_minority(nodes.request()).await;
+    let deadline = guard.valid_until();
+    guard.extend(secs(1)).await.unwrap();
+    sleep(secs(29)).await;
+    assert!(nodes.has_key(2).await);
+    assert_eq!(guard.valid_until(), deadline);
+    sleep(secs(1)).await;
+    assert!(!nodes.has_key(2).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_lock_ends_and_stays_deleted_in_memory() {
+    for (count, unreachable) in [(3, 0), (3, 1), (3, 2), (5, 2), (5, 3)] {
+        for kind in ALL_KINDS {
+            let nodes = Nodes::new(count);
+            let guard = nodes.acquire_without_minority(kind(nodes.request()).auto_renew()).await;
+            nodes.faults.iter().for_each(|faults| faults.lose("k"));
+            nodes.faults[..unreachable].iter().for_each(Faults::down);
+            sleep(secs(20)).await;
+            for node in unreachable..count {
+                assert!(!nodes.has_key(node).await, "node {node} of {count}: {guard:?}");
+            }
+            sleep(secs(10)).await;
+            assert!(!guard.is_valid());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_deleted_on_majority_is_not_healed_from_remaining_node_in_memory() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.request().auto_renew().await.unwrap();
+    nodes.faults[..2].iter().for_each(|faults| faults.lose("k"));
+    nodes.faults[0].down();
+    assert_eq!(guard.lost().await, LossReason::Expired);
+    assert!(!nodes.has_key(1).await);
+}
+
+/// The first node may have lost the key to a release by another guard, and the counter may be that of a later holder.
+#[tokio::test(start_paused = true)]
+async fn moved_counter_does_not_count_for_chosen_owner_without_majority_in_memory() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.acquire_without_minority(CHOSEN_OWNER(nodes.request()).auto_renew()).await;
+    let deadline = guard.valid_until();
+    nodes.move_counter(2).await;
+    nodes.faults[0].down();
+    assert_eq!(guard.lost().await, LossReason::Expired);
+    assert_eq!(guard.valid_until(), deadline);
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewal_after_short_extend_uses_ttl_of_request_in_memory() {
+    for max_hold in [None, Some(secs(3600))] {
+        let nodes = Nodes::new(1);
+        let request = nodes.request().auto_renew();
+        let guard = max_hold.into_iter().fold(request, LockRequest::max_hold).await.unwrap();
+        guard.extend(secs(2)).await.unwrap();
+        for _ in 0..120 {
+            sleep(secs(1)).await;
+            assert!(guard.remaining() > secs(19), "{guard:?}");
+        }
+        guard.extend(secs(300)).await.unwrap();
+        sleep(secs(1000)).await;
+        assert!(guard.remaining() > secs(190), "a longer extend applies to later renewals");
+    }
+}
+
+#[tokio::test]
+async fn contended_locks_survive_stopped_server() {
+    for kind in ALL_KINDS {
+        let fixture = Fixture::with_servers(3);
+        let servers = fixture.servers();
+        assert!(servers[2].foreign_lock("k", "rival", secs(600)));
+        let manager = fixture.manager();
+        let guard = kind(manager.lock("k")).await.unwrap();
+        manager.inspect("k").await.unwrap();
+        servers[2].del("k");
+        let ahead = (guard.fencing_token().get() + 1_000).to_string();
+        servers[2].command(&["SET", "{k}:fence", &ahead]);
+        eventually("every server has the key", async || {
+            guard.extend(secs(600)).await.unwrap();
+            servers.iter().all(|server| server.get("k").is_some())
+        })
+        .await;
+        // Replies arrive in order, so after this the manager has the counter that the heal reported.
+        manager.inspect("k").await.unwrap();
+        guard.extend(secs(600)).await.unwrap();
+        servers[0].kill();
+        guard.try_extend(secs(900)).await.unwrap();
+    }
+}
