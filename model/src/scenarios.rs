@@ -56,8 +56,7 @@ pub fn small() -> Vec<Scenario> {
             )
         },
         deleted_lock("lock deleted from a majority, then renewed and healed", &[]),
-        deleted_lock("the same, after a rival's attempt kept it from one node", WON_AGAINST_RIVAL),
-        shared_against_rival("shared lock on two nodes, healed while a rival tries", 2),
+        shared_against_rival("shared lock on two nodes, healed while a rival tries", 1),
     ]
 }
 
@@ -81,6 +80,7 @@ pub fn quick() -> Vec<Scenario> {
     let late = Faults { delays: 1, ..NO_FAULTS };
     let mut all = small();
     all.extend([
+        deleted_lock("deleted lock that a rival's attempt kept from one node", WON_AGAINST_RIVAL),
         scenario("two owners; one late reply", &OWNERS, &[0, 0, 1], late),
         scenario("two owners; keys expire early", &OWNERS, &[0; 3], EXPIRY),
         scenario("two attempts of one request", &REQUEST, &[0, 0, 1], NO_FAULTS),
@@ -152,7 +152,17 @@ pub fn deep() -> Vec<Scenario> {
             NO_FAULTS,
         ),
         scenario("two owners on four nodes", &OWNERS, &[0; 4], NO_FAULTS),
-        shared_against_rival("shared lock on two nodes, a rival and three renewals", 3),
+        shared_against_rival("shared lock on two nodes, a rival and two renewals", 2),
+        Scenario {
+            renewals: 2,
+            prefix: RENEWED_ON_TWO,
+            ..scenario(
+                "shared lock, healed after a confirmed renewal, and a rival",
+                &SHARED_AND_RIVAL,
+                &[0, 0, 1],
+                NO_FAULTS,
+            )
+        },
     ]
 }
 
