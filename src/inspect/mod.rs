@@ -480,12 +480,13 @@ fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
     ttls.sort_unstable_by_key(|ttl| std::cmp::Reverse(ttl.unwrap_or(Duration::MAX)));
     let tokens: Vec<FencingToken> =
         holder_votes.iter().filter_map(|vote| vote.fencing_token()).collect();
-    // A counter that is marked as held is exactly the lock's token. Without one, prefer the counter on which a majority
-    // agrees, and then the highest.
-    let marked_token = holder_votes
-        .iter()
-        .find(|vote| vote.is_marked_held())
-        .and_then(|vote| vote.fencing_token());
+    // A counter that is marked as held is exactly the lock's token, unless it is left from another attempt. Without one,
+    // prefer the counter on which a majority agrees, and then the highest.
+    let states = holder_votes.iter().filter_map(|vote| vote.state.as_ref().ok());
+    let has_majority =
+        |id| states.clone().filter(|state| state.attempt_id == id).count() >= majority_size;
+    let marked = states.clone().find(|state| state.is_held && has_majority(state.attempt_id));
+    let marked_token = marked.map(|state| FencingToken::new(state.token));
     let majority_token =
         tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= majority_size);
     let fencing_token =

@@ -44,7 +44,8 @@ pub(crate) async fn release_by_owner(
         return release_reader(engine, reader_key(engine, &key.name)?, owner, &status).await;
     }
     let attempt_ids = attempt_ids_to_release(engine, &status, owner);
-    let Some(attempt_id) = attempt_ids.iter().flatten().next().copied() else {
+    let count = |id: &AttemptId| attempt_ids.iter().flatten().filter(|other| *other == id).count();
+    let Some(attempt_id) = attempt_ids.iter().flatten().copied().max_by_key(count) else {
         return Err(Error::NotHeld { key: key.name.to_string() });
     };
     let identity = Identity { key, owner: owner.clone(), attempt_id };
@@ -121,8 +122,8 @@ async fn release_reader(
 
 /// Returns, for each node on which `owner` has the key, the attempt ID that the node shows.
 ///
-/// If one attempt has a majority, the unfinished attempts of the same owner are left out. They wait for that lock, and
-/// one of them may win as soon as it is released, with a vote that must then still exist.
+/// An unfinished attempt is left out, unless the nodes that failed could complete its majority. It may still win, with a
+/// vote that must then exist.
 fn attempt_ids_to_release(
     engine: &Engine,
     status: &LockStatus,
@@ -132,16 +133,17 @@ fn attempt_ids_to_release(
         let state = vote.state.as_ref().ok()?;
         (state.value.as_ref() == Some(owner) && owner.mark().is_none()).then_some(state)
     });
-    let ids = || own_states.clone().flatten().map(|state| state.attempt_id);
-    let has_majority =
-        |id: &AttemptId| ids().filter(|other| other == id).count() >= engine.quorum.majority_size();
-    // An unfenced lock does not write the fence, so the IDs beside a generated owner token may be left from earlier.
-    let lock_id = ids().find(has_majority).filter(|_| !owner.looks_generated());
-    let is_waiting =
-        |state: &KeyState| !state.is_held && lock_id.is_some_and(|id| id != state.attempt_id);
-    own_states
-        .map(|state| state.filter(|state| !is_waiting(state)).map(|state| state.attempt_id))
-        .collect()
+    let failed_count = status.votes().iter().filter_map(NodeVote::error).count();
+    let may_be_lock = |state: &&KeyState| {
+        let same_attempt =
+            own_states.clone().flatten().filter(|other| other.attempt_id == state.attempt_id);
+        // An unfenced lock does not write the fence, which may have the ID of an earlier attempt.
+        state.attempt_id.is_empty()
+            || state.has_ended
+            || same_attempt.clone().any(|other| other.is_held)
+            || same_attempt.count() + failed_count >= engine.quorum.majority_size()
+    };
+    own_states.clone().map(|state| Some(state.filter(may_be_lock)?.attempt_id)).collect()
 }
 
 /// Sends the release to all nodes. Succeeds if a majority has deleted the lock.

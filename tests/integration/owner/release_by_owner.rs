@@ -138,7 +138,7 @@ async fn release_by_owner_frees_bare_majority_with_one_node_down() {
 
 #[tokio::test]
 async fn release_by_owner_uses_attempt_id_of_each_node() {
-    for ids in [["a1h", "b2x", "c3"], ["a1h", "a1h", "b2h"]] {
+    for ids in [["a1h", "b2x", "c3h"], ["a1h", "a1h", "b2h"]] {
         let fixture = Fixture::with_servers(3);
         for (server, id) in fixture.servers().iter().zip(ids) {
             assert!(server.foreign_lock("k", "me", secs(600)));
@@ -160,6 +160,16 @@ async fn release_by_owner_spares_vote_of_attempt_that_waits_for_lock() {
     fixture.manager().release("k", &me()).await.unwrap();
     let has_key: Vec<_> = fixture.servers().iter().map(|one| one.get("k").is_some()).collect();
     assert_eq!(has_key, [false, false, true]);
+}
+
+#[tokio::test]
+async fn release_by_owner_spares_first_vote_of_attempt_on_free_key() {
+    let fixture = Fixture::with_servers(3);
+    let server = &fixture.servers()[0];
+    assert!(server.foreign_lock("k", "me", secs(600)));
+    server.command(&["SET", "{k}:fence", "7 a1"]);
+    assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_not_held());
+    assert!(server.get("k").is_some());
 }
 
 #[cfg(feature = "test-util")]
