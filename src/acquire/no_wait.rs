@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tracing::Instrument;
 
 use super::{
@@ -54,7 +54,7 @@ pub(crate) async fn try_acquire(
     result
 }
 
-/// Makes an attempt, and repeats it while the votes are split. `params` is left as the last attempt had it.
+/// Makes an attempt, and repeats it while the votes are split. Updates `params` for each attempt.
 pub(super) async fn attempt_retrying_splits(
     engine: &Arc<Engine>,
     spec: &mut LockSpec,
@@ -64,10 +64,12 @@ pub(super) async fn attempt_retrying_splits(
     let mut retries = SplitRetries::new(engine, params.deadline);
     spec.must_identify_split = true;
     loop {
-        match attempt_key_or_group(engine, spec, group, *params).await {
+        let retry = match attempt_key_or_group(engine, spec, group, *params).await {
             Ok(claim_guard) => return Ok(claim_guard),
-            Err(failure) => spec.skipped_nodes = retries.on_failure(failure).await?,
-        }
+            Err(failure) => retries.on_failure(failure)?,
+        };
+        sleep_until(retry.due).await;
+        spec.skipped_nodes = retry.skipped_nodes;
         params.attempt_number += 1;
         params.deadline = retries.deadline;
     }
@@ -82,52 +84,56 @@ pub(crate) async fn try_acquire_all(
 ) -> Result<Vec<ClaimGuard>> {
     let metrics: Vec<_> = specs.iter().map(|spec| AcquireMetrics::start(spec.label)).collect();
     let mut retries = SplitRetries::new(engine, None);
-    let result = loop {
-        let skipped_nodes = match attempt_all(engine, &mut specs, &retries).await {
-            Ok(claim_guards) => break Ok(claim_guards),
-            Err(failure) => retries.on_failure(failure).await,
-        };
-        match skipped_nodes {
-            Ok(nodes) => specs.iter_mut().for_each(|spec| spec.skipped_nodes = nodes),
-            Err(failure) => break Err(failure.error),
+    let outcomes = loop {
+        let mut outcomes = attempt_all(engine, &mut specs, &retries).await;
+        // One holder is enough to fail the set, however the votes for the other keys went.
+        let failures = outcomes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, outcome)| Some((outcome.as_ref().err()?.is_split, index)));
+        let Some((_, index)) = failures.min() else { break outcomes };
+        let Err(failure) = outcomes.remove(index) else { continue };
+        match retries.on_failure(failure) {
+            Ok(retry) => {
+                drop(outcomes);
+                specs.iter_mut().for_each(|spec| spec.skipped_nodes = retry.skipped_nodes);
+                sleep_until(retry.due).await;
+            }
+            Err(failure) => {
+                outcomes.insert(0, Err(failure));
+                break outcomes;
+            }
         }
     };
-    for (index, mut metrics) in metrics.into_iter().enumerate() {
-        metrics.failed_attempts = retries.failed_attempts;
-        record_result(&mut metrics, result.as_ref().map(|claim_guards| &claim_guards[index]));
+    for (mut metrics, outcome) in metrics.into_iter().zip(&outcomes) {
+        metrics.failed_attempts = retries.retry_count + u32::from(outcome.is_err());
+        record_result(&mut metrics, outcome.as_ref().map_err(|failure| &failure.error));
     }
-    result
+    outcomes.into_iter().map(|outcome| outcome.map_err(|failure| failure.error)).collect()
 }
 
-/// Makes one attempt on each lock. Returns the first failure that is not a split, or else the first failure.
+/// Makes one attempt on each lock.
 async fn attempt_all(
     engine: &Arc<Engine>,
     specs: &mut [LockSpec],
     retries: &SplitRetries,
-) -> Result<Vec<ClaimGuard>, AttemptError> {
+) -> Vec<Result<ClaimGuard, AttemptError>> {
     // With one write for each node, a node grants all keys to the same set, and not some to each of two sets.
     for spec in specs.iter_mut() {
         (spec.is_buffered, spec.must_identify_split) = (true, true);
     }
     let attempt_one = |spec| {
-        let span = attempt_span(spec, retries.failed_attempts + 1);
+        let span = attempt_span(spec, retries.retry_count + 1);
         attempt(engine, spec, Fanout::All, retries.deadline).instrument(span)
     };
     // All attempts are awaited, so that one failure does not cancel the others.
     let mut attempts = pin!(join_all(specs.iter().map(attempt_one)));
-    let outcomes = poll_fn(|cx| {
+    poll_fn(|cx| {
         let poll = attempts.as_mut().poll(cx);
         engine.quorum.flush();
         poll
-    });
-    let (mut claim_guards, mut failures) = (Vec::new(), Vec::new());
-    for outcome in outcomes.await {
-        match outcome {
-            Ok(claim_guard) => claim_guards.push(claim_guard),
-            Err(failure) => failures.push(failure),
-        }
-    }
-    failures.into_iter().min_by_key(|failure| failure.is_split).map_or(Ok(claim_guards), Err)
+    })
+    .await
 }
 
 /// Decides whether and when to repeat a failed attempt.
@@ -137,9 +143,15 @@ struct SplitRetries {
     /// When the next attempt stops waiting for replies.
     deadline: Option<Instant>,
     attempt_started: Instant,
-    failed_attempts: u32,
+    retry_count: u32,
     /// The failure to report if the retries end without a result.
     reported_failure: Option<Box<AttemptError>>,
+}
+
+struct NextAttempt {
+    due: Instant,
+    /// The nodes that have failed. Waiting for a hung node again would use up the time for retries.
+    skipped_nodes: NodeSet,
 }
 
 impl SplitRetries {
@@ -148,33 +160,32 @@ impl SplitRetries {
             timeout: engine.settings.node_timeout.min(MAX_RETRY_TIME),
             deadline,
             attempt_started: Instant::now(),
-            failed_attempts: 0,
+            retry_count: 0,
             reported_failure: None,
         }
     }
 
-    /// Returns the failure that ends the request. Otherwise sleeps until the next attempt is due, and returns the nodes
-    /// that it leaves out: waiting for a hung node again would use up the time for retries.
-    async fn on_failure(&mut self, failure: AttemptError) -> Result<NodeSet, AttemptError> {
+    /// Returns the next attempt, or the failure that ends the request.
+    fn on_failure(&mut self, failure: AttemptError) -> Result<NextAttempt, AttemptError> {
         let now = Instant::now();
         let deadline = self.deadline.into_iter().fold(now + self.timeout, Instant::min);
         self.deadline = Some(deadline);
         // Two clients would collide again if their delays differed by less than the duration of an attempt.
         let min_window = 2 * now.saturating_duration_since(self.attempt_started);
-        let window = BACKOFF.delay(self.failed_attempts).max(min_window).min(self.timeout / 4);
-        let delay = MIN_DELAY + window.mul_f64(random::unit());
-        self.failed_attempts += 1;
+        let window = BACKOFF.delay(self.retry_count).max(min_window).min(self.timeout / 4);
+        let due = now + MIN_DELAY + window.mul_f64(random::unit());
 
         let AttemptError { is_split, failed_nodes, .. } = failure;
-        // A retry leaves nodes out and may be cut short, so its node errors say less than those of the first attempt.
-        let earlier = self.reported_failure.take().filter(|_| failure.error.is_unavailable());
+        // A retry leaves nodes out and may be cut short, so its node errors matter only if they show a new outage.
+        let is_inconclusive = failure.error.is_unavailable() && (is_split || now >= deadline);
+        let earlier = self.reported_failure.take().filter(|_| is_inconclusive);
         let failure = earlier.unwrap_or_else(|| failure.into());
-        if !is_split || now + delay >= deadline {
+        if !is_split || due >= deadline {
             return Err(*failure);
         }
         self.reported_failure = Some(failure);
-        sleep(delay).await;
-        self.attempt_started = Instant::now();
-        Ok(failed_nodes)
+        self.attempt_started = due;
+        self.retry_count += 1;
+        Ok(NextAttempt { due, skipped_nodes: failed_nodes })
     }
 }

@@ -130,7 +130,7 @@ impl LockSetRequest {
     ///
     /// # Errors
     ///
-    /// As [`LockRequest::try_acquire`], for the first key that could not be locked. [`Error::Config`] if the list of
+    /// As [`LockRequest::try_acquire`], for a key that could not be locked. [`Error::Config`] if the list of
     /// keys is empty. After any error, all locks taken so far are released in the background.
     ///
     /// # Examples

@@ -73,7 +73,7 @@ struct Failures {
     earliest_failure: Option<AttemptError>,
     /// Each hint that any of the failures has.
     hints: Hints,
-    /// Whether a lock may be free although the search did not get it, because other attempts were in the way.
+    /// Whether a lock may be free although the search did not get it, because other attempts blocked it.
     is_split: bool,
     /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
     /// otherwise the first outage that any of them observed.

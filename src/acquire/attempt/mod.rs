@@ -37,8 +37,11 @@ use crate::{
 
 /// How long to wait for the probed node before sending the acquire to the other nodes too.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
-/// The minimum wait for the remaining replies once it is certain that the attempt has failed.
+/// How long to wait for the remaining replies once it is certain that the attempt has failed.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(20);
+/// The same, if those replies may distinguish a holder from a split vote, and the attempt has no vote that would block
+/// others meanwhile. It allows for a node in another region.
+const DISTANT_STRAGGLER_GRACE: Duration = Duration::from_millis(125);
 
 /// Makes one attempt, waiting for replies until `deadline` at the latest. Dropping the future at any point leaves no
 /// lock behind.
@@ -266,9 +269,11 @@ impl<'a> Voting<'a> {
     /// replies, so that the error can include them.
     async fn finish_failed(&self, timed_out: bool) -> AttemptError {
         let identify_split = self.spec.must_identify_split;
-        // Among distant nodes, the last reply takes longer too.
-        let elapsed = clock::now() - self.proposal.started;
-        let grace = if identify_split { elapsed.max(STRAGGLER_GRACE) } else { STRAGGLER_GRACE };
+        let grace = if identify_split && !self.claim.read(ClaimState::has_votes) {
+            DISTANT_STRAGGLER_GRACE
+        } else {
+            STRAGGLER_GRACE
+        };
         let deadline = Instant::now() + grace;
         let condition = Condition::RefusalsConclusive { identify_split };
         if timed_out || !self.wait_for(condition, Some(deadline)).await && self.is_past_deadline() {

@@ -78,7 +78,7 @@ pub(crate) struct Options {
     /// Give up if too few servers are available for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
-    /// then 69. `run --no-wait` makes a single attempt. A wrong password or a missing ACL permission fails immediately.
+    /// then 69. `run --no-wait` does not wait for a holder. A wrong password or a missing ACL permission fails immediately.
     /// `lead` keeps retrying through outages.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,

@@ -141,3 +141,27 @@ async fn holder_that_looks_like_split_costs_one_node_timeout_in_memory() {
         }
     }
 }
+
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn retry_reports_outage_or_distant_holder_at_once_in_memory() {
+    use redlatch::Node;
+
+    use crate::support::millis;
+
+    for is_outage in [false, true] {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+        let lock_on =
+            |nodes: &[Node]| LockManager::quorum(nodes.to_vec()).build().unwrap().lock(KEY);
+        let holder_nodes = if is_outage { 1..2 } else { 1..3 };
+        let _guards =
+            [lock_on(&nodes[..1]).await.unwrap(), lock_on(&nodes[holder_nodes]).await.unwrap()];
+        faults[2].delay(millis(if is_outage { 0 } else { 60 }));
+        let started = tokio::time::Instant::now();
+        let fail = async { faults[..2].iter().filter(|_| is_outage).for_each(|node| node.down()) };
+        let (result, ()) = join(lock_on(&nodes).try_acquire(), fail).await;
+        assert_eq!(result.unwrap_err().is_unavailable(), is_outage);
+        assert!(started.elapsed() < millis(70), "{:?}", started.elapsed());
+    }
+}
