@@ -119,6 +119,10 @@ impl NodeState {
     /// Records that an acquire or touch is in flight.
     pub(super) fn begin_send(&mut self, command: Command) {
         self.possible_grants = self.possible_grants.saturating_add(command.may_grant().into());
+        if command.may_grant() {
+            // The reply is ignored if the lock is lost by then, and an earlier refusal must not prevent the release.
+            self.vote.refusal_kind = None;
+        }
         self.has_overlapped_commands |= self.in_flight > 0;
         self.in_flight += 1;
     }

@@ -88,8 +88,11 @@ impl Claim {
         });
         // A failed adoption must leave the existing lock alone.
         let is_responsible_for_keys = was_held || self.origin == Origin::Acquired;
+        // Another guard of the lock may have created its key on a node after that node refused this claim.
+        let may_be_shared =
+            was_held && (self.origin == Origin::Adopted || !self.identity.attempt_id.is_empty());
         for node_state in &mut state.node_states {
-            if is_responsible_for_keys && self.must_release(node_state) {
+            if is_responsible_for_keys && (may_be_shared || Self::must_release(node_state)) {
                 node_state.release = ReleaseState::Pending;
             }
         }
@@ -163,10 +166,8 @@ impl Claim {
     /// Safety rule 3 (`docs/proofs.md`): a node that may have run a command is skipped only if it refused, no command
     /// to it is in flight, and no two commands to it were ever in flight together. A node that has not replied may have
     /// set the key.
-    fn must_release(&self, node_state: &NodeState) -> bool {
-        // An adopted lock may also exist on nodes that this claim never reached.
-        let may_have_key = node_state.may_have_key() || self.origin == Origin::Adopted;
-        may_have_key && !node_state.has_final_refusal()
+    const fn must_release(node_state: &NodeState) -> bool {
+        node_state.may_have_key() && !node_state.has_final_refusal()
     }
 
     /// For assertions: whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
