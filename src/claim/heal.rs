@@ -10,7 +10,7 @@
 //! must not do is prolong a lock that has been deleted or released (rule H in `docs/proofs.md`). Each heal follows a
 //! round of extends, and needs a lease that is still valid. Which nodes it goes to depends on that round:
 //!
-//! - **A majority confirmed it.** The lock was intact, so every node that lacks the key is healed.
+//! - **A majority confirmed it.** The lock was held on a majority, so every node that lacks the key is healed.
 //! - **Only a minority confirmed it.** A node that had the key may have lost it in a deletion, so only the nodes that
 //!   have never granted this claim are healed. The nodes from which the key was deleted stay without it. If they are a
 //!   majority, no later round is confirmed.
@@ -70,6 +70,14 @@ impl Claim {
         lock(&self.state).needs_healing()
     }
 
+    /// Returns whether the task that heals the lock has more to do. If not, records that it has ended, under the same
+    /// mutex, so that a reply in between starts another.
+    pub(crate) fn continue_healing(&self) -> bool {
+        let mut state = lock(&self.state);
+        state.is_healing = state.needs_healing();
+        state.is_healing
+    }
+
     /// Records that the task that heals the lock has ended.
     pub(crate) fn end_healing(&self) {
         lock(&self.state).is_healing = false;
@@ -77,6 +85,14 @@ impl Claim {
 }
 
 impl ClaimState {
+    /// Whether `node` has replied in `round` or later that the key is ours, even if that is no vote.
+    pub(crate) fn has_key_since(&self, node: usize, round: u32) -> bool {
+        let node_state = &self.node_states[node];
+        node_state.has_outcome(round)
+            && node_state.error().is_none()
+            && !node_state.vote.is_refusal()
+    }
+
     /// Returns `true` if the lock needs healing and no task heals it yet. The caller must then start one.
     pub(super) fn begin_healing(&mut self) -> bool {
         let must_start = !self.is_healing && self.needs_healing();

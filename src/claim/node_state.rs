@@ -17,6 +17,8 @@ use crate::error::NodeError;
 
 /// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
+/// A lock that blocks a node this many times in a row is no passing attempt, so healing stops polling that node.
+const MAX_REPEATED_REFUSALS: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct NodeState {
@@ -46,6 +48,8 @@ pub(super) struct NodeState {
     pub(super) vote: Vote,
     /// The lock that blocks the key on this node. Boxed because most nodes have none.
     refusal: Option<Box<NodeRefusal>>,
+    /// How many times in a row that lock has refused again.
+    repeated_refusals: u8,
     pub(super) release: ReleaseState,
     /// Set to the current round when a command may have run after the release and recreated the key. The node must
     /// then confirm a release from a later round.
@@ -174,6 +178,7 @@ impl NodeState {
         matches!(self.last_reply, LastReply::NotCounted)
             && self.vote.valid_until.is_none()
             && self.vote.heal_count < MAX_HEALS
+            && !(self.vote.is_refusal() && self.repeated_refusals >= MAX_REPEATED_REFUSALS)
     }
 
     /// Closes `round` with `reply`. A late reply to an earlier round, which can arrive on another connection, does not
@@ -210,7 +215,12 @@ impl NodeState {
     /// Records that the key on this node is missing or belongs to another lock.
     pub(super) fn record_refusal(&mut self, response: Response) {
         self.vote.record_refusal(&response);
-        self.refusal = Some(Box::new(response.into()));
+        let refusal = NodeRefusal::from(response);
+        let is_repeated = !refusal.lock_id.is_empty()
+            && self.refusal().is_some_and(|last| last.lock_id == refusal.lock_id);
+        self.repeated_refusals =
+            if is_repeated { self.repeated_refusals.saturating_add(1) } else { 0 };
+        self.refusal = Some(refusal.into());
     }
 
     /// Records that the node has our key until at least `valid_until`, with `token` as its fencing counter.

@@ -43,7 +43,7 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
     }
 }
 
-/// Extends the lock in a single round, without retries.
+/// Extends the lock without retries.
 pub(crate) async fn extend_once(
     engine: &Arc<Engine>,
     claim: &Arc<Claim>,
@@ -62,8 +62,8 @@ pub(crate) async fn extend_once(
     let sent_at = clock::now();
     let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
     quorum.wait_for(claim, Condition::RoundDecided { round }, None).await;
-    if claim.read(|state| state.confirmed_count(round)) < quorum.majority_size() {
-        // A node that never granted the lock can take the place of one that has failed.
+    if claim.needs_healing() {
+        // Not left to the task, because this extend may need the node for its majority, and the guard may end soon.
         Box::pin(heal_after(quorum, claim, round)).await;
     }
     let valid_until = engine.settings.clock_drift.deadline(sent_at, ttl);

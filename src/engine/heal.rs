@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::quorum::Quorum;
 use crate::{
-    claim::{Claim, command::TouchMode, wait::Condition},
+    claim::{Claim, command::TouchMode, schedule::RenewalMode, wait::Condition},
     rt::{self, background::Background, clock, random},
     targets,
     types::{PerNode, backoff::Backoff},
@@ -24,9 +24,12 @@ const MAX_PASSES: u32 = 8;
 
 /// Starts the task that heals `claim`. Call it when `Claim::begin_healing` has returned `true`.
 pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
-    let task = HealTask { quorum: quorum.clone(), claim: claim.clone() };
-    // The runtime of the renewals, because the caller's may be idle or blocked.
-    if let Some(runtime) = background.task_runtime().or_else(|| background.runtime()) {
+    let task = HealTask { quorum: quorum.clone(), claim: claim.clone(), has_ended: false };
+    // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other
+    // locks it is the other way round.
+    let task_runtime =
+        background.task_runtime().filter(|_| claim.renewal_mode() == RenewalMode::On);
+    if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
         rt::spawn(&runtime, task.run());
     }
 }
@@ -35,14 +38,17 @@ pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
 struct HealTask {
     quorum: Arc<Quorum>,
     claim: Arc<Claim>,
+    /// Whether the claim has already recorded the end of this task.
+    has_ended: bool,
 }
 
 impl HealTask {
-    async fn run(self) {
-        let Self { quorum, claim } = &self;
+    async fn run(mut self) {
+        let Self { quorum, claim, has_ended } = &mut self;
         for pass in 0..MAX_PASSES {
             sleep(BACKOFF.jittered_delay(pass, random::unit())).await;
-            if !claim.needs_healing() {
+            if !claim.continue_healing() {
+                *has_ended = true;
                 return;
             }
             // The first pass waits for every node, because any refusal may end the lock. A hung node would slow down
@@ -60,18 +66,22 @@ impl HealTask {
 
 impl Drop for HealTask {
     fn drop(&mut self) {
-        self.claim.end_healing();
+        if !self.has_ended {
+            self.claim.end_healing();
+        }
     }
 }
 
 /// Heals the nodes that the extends of `round` allow, and waits for their replies.
 pub(super) async fn heal_after(quorum: &Quorum, claim: &Arc<Claim>, round: u32) {
     let nodes = claim.take_nodes_to_heal(round);
-    for node in &nodes {
-        let (key, node) = (claim.key(), quorum.node(*node).name());
+    let Some(round) = touch(quorum, claim, nodes.clone(), TouchMode::Heal).await else { return };
+    for node in
+        nodes.into_iter().filter(|node| claim.read(|state| state.has_key_since(*node, round)))
+    {
+        let (key, node) = (claim.key(), quorum.node(node).name());
         tracing::debug!(target: targets::LOCK, key, node, "lock restored");
     }
-    touch(quorum, claim, nodes, TouchMode::Heal).await;
 }
 
 /// Sends a touch to `nodes` and waits for their outcomes. Returns the round, or `None` if nothing was sent.

@@ -459,7 +459,7 @@ impl LockGuard {
     pub fn into_ticket(self) -> LockTicket {
         let key = self.key().to_owned();
         let owner = self.owner_token().clone();
-        let ticket = LockTicket::new(key, owner, self.fencing_token(), self.ttl());
+        let ticket = LockTicket::new(key, owner, self.fencing_token(), self.claim().renewal_ttl());
         let ticket = ticket.with_attempt(self.claim().identity.attempt_id);
         self.forget();
         ticket

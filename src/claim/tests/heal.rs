@@ -108,3 +108,49 @@ async fn moved_counter_counts_after_majority_confirmed_later_round() {
     assert!(responds_ours(&claim, 1, 7) && responds_ours(&claim, 2, 9));
     assert!(!responds_ours(&claim, 2, 10), "the counter has moved again");
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_one_lock_keeps_refusing_needs_no_healing_until_it_is_free() {
+    let claim = held(NO_ID);
+    let refusal = Response::Refused {
+        expires_in: None,
+        lock_id: "another".to_owned(),
+        holder_name: None,
+        conflict: command::Conflict::Foreign,
+    };
+    let polls = (0..100).take_while(|_| {
+        responds(&claim, 2, EXTEND, refusal.clone());
+        claim.needs_healing()
+    });
+    assert_eq!(polls.count(), 8);
+    refuses(&claim, 2);
+    assert!(claim.needs_healing());
+}
+
+#[tokio::test(start_paused = true)]
+async fn heal_that_is_granted_after_loss_gets_release() {
+    let claim = held(NO_ID);
+    assert!(heals_after_round(&claim, &[0]));
+    // The reply to another extend arrives before the heal is sent.
+    refuses(&claim, 2);
+    let heal = send(&claim, 2, HEAL);
+    refuses(&claim, 1);
+    record(&claim, 2, heal, Outcome::Replied(Response::Granted { token: 7 }));
+    claim.withdraw();
+    assert!(claim.nodes_to_release().contains(&2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_that_may_be_shared_is_released_on_node_that_refused_it() {
+    for (id, origin, is_released) in [
+        (NO_ID, Origin::Acquired, false),
+        (NO_ID, Origin::Adopted, true),
+        (AttemptId::random(), Origin::Acquired, true),
+    ] {
+        let claim = claim_on(3, id, origin);
+        assert!(grants(&claim, 0) && grants(&claim, 1) && claim.try_hold(7, TTL, Span::none()));
+        refuses(&claim, 2);
+        claim.withdraw();
+        assert_eq!(claim.nodes_to_release().contains(&2), is_released);
+    }
+}

@@ -336,7 +336,7 @@ async fn extend_succeeds_when_minority_lost_key() {
     fixture.servers()[0].del("k");
     guard.extend(secs(300)).await.unwrap();
     assert!(guard.remaining() > secs(200));
-    assert_eq!(fixture.servers()[0].get("k"), None, "extend never creates a key");
+    eventually("the key is healed", async || fixture.lock_keys().len() == 3).await;
 }
 
 #[tokio::test]
@@ -379,7 +379,8 @@ async fn deadline_moves_back_when_supporting_vote_is_lost() {
     guard.extend(secs(900)).await.unwrap();
     assert!(guard.valid_until() > first, "two servers have extended the key");
     proxies[2].heal();
-    fixture.servers()[0].del("k");
+    // A missing key would be healed.
+    fixture.servers()[0].command(&["SET", "k", "another", "EX", "600"]);
     // This TTL is too short to extend the key on any server.
     eventually("the first server's vote is lost", async || {
         guard.extend(secs(1)).await.unwrap();

@@ -126,6 +126,15 @@ async fn extended_lock_survives_restart_of_each_node_in_turn_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn extend_heals_before_guard_becomes_ticket_with_ttl_of_request_in_memory() {
+    let nodes = Nodes::new(3);
+    let guard = nodes.acquire_without_minority(nodes.request()).await;
+    guard.extend(secs(2)).await.unwrap();
+    assert_eq!(guard.into_ticket().ttl(), secs(30));
+    assert!(nodes.has_key(2).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn healing_lasts_as_long_as_lock_and_does_not_prolong_it_in_memory() {
     let nodes = Nodes::new(3);
     let guard = nodes.acquire_without_minority(nodes.request()).await;
