@@ -65,6 +65,10 @@ async fn waiter_probes_one_node_first_after_release_notice() {
     let fixture = Fixture::with_servers(3);
     let (holder, waiter) = (warm(&fixture).await, warm(&fixture).await);
     let guard = holder.lock("k").await.unwrap();
+    // An older waiter has the turn. A waiter that has it does not probe, because it has no rival.
+    for server in fixture.servers() {
+        server.command(&["SET", "{k}:{next}:fence", "1w", "PX", "600000"]);
+    }
     let waiting = tokio::spawn(waiter.lock("k").acquire());
     fixture.wait_for_subscriber("k").await;
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
