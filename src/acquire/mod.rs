@@ -8,7 +8,8 @@
 //! the counts *before* each attempt, and any later signal ends the sleep that follows the attempt.
 //!
 //! Between managers, the nodes give the oldest waiter the *turn*, so that it is the next to get the lock. Only the head
-//! of a queue requests it.
+//! of a queue requests it. When a reader at the head acquires, the readers directly behind it act as the head too, for
+//! one attempt each.
 //!
 //! An `acquire_or_extend` request may also *join* a lock that its owner already holds, that is, get another guard for
 //! it. An *outage* is a period in which no majority of the nodes is reachable.
@@ -18,6 +19,7 @@ pub(crate) mod any;
 pub(crate) mod attempt;
 pub(crate) mod no_wait;
 pub(crate) mod policy;
+mod turns;
 
 use std::{future::Future, slice::from_ref, sync::Arc};
 
@@ -32,9 +34,10 @@ use self::{
         Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
         WaitPolicy, turn::TurnState,
     },
+    turns::RequestedTurns,
 };
 use crate::{
-    claim::{command::Precedence, options::Origin},
+    claim::options::Origin,
     engine::{
         Engine,
         claim_guard::ClaimGuard,
@@ -101,14 +104,18 @@ async fn attempt_key_or_group(
     spec: &LockSpec,
     group: Option<&AnyOf>,
     params: AttemptParams<'_>,
+    turns: &mut RequestedTurns,
 ) -> Result<ClaimGuard, AttemptError> {
-    match group {
-        Some(group) => Box::pin(group.attempt(engine, spec, params)).await,
-        None => {
-            let span = attempt_span(spec, params.attempt_number);
-            Box::pin(attempt(engine, spec, params.fanout, params.deadline).instrument(span)).await
-        }
+    if let Some(group) = group {
+        return Box::pin(group.attempt(engine, spec, params, turns)).await;
     }
+    // There is always room for the turn on a single key, so the precedence stays as it is.
+    turns.begin_attempt(engine, &spec.key, spec.precedence);
+    let span = attempt_span(spec, params.attempt_number);
+    let outcome =
+        Box::pin(attempt(engine, spec, params.fanout, params.deadline).instrument(span)).await;
+    turns.end_attempt(spec, &outcome);
+    outcome
 }
 
 /// The state of one acquire request.
@@ -136,7 +143,7 @@ enum Step {
 
 impl Acquire {
     fn new(engine: Arc<Engine>, spec: LockSpec, group: Option<AnyOf>, limits: Limits) -> Self {
-        let takes_turns = group.is_none() && spec.key.fence.is_some();
+        let takes_turns = spec.key.fence.is_some();
         let since = takes_turns.then(|| clock::wall_micros_at(limits.started));
         Self {
             policy: WaitPolicy::new(
@@ -159,58 +166,56 @@ impl Acquire {
     /// current step.
     async fn run(&mut self) -> Result<ClaimGuard> {
         // A request without retries does not queue. If its attempt fails, `?` returns the error.
-        if self.policy.is_last_attempt()
-            && let Step::Acquired(claim_guard) =
-                self.attempt(None, self.plan().without_turn_request()).await?
-        {
-            return Ok(claim_guard);
+        if self.policy.is_last_attempt() {
+            let (plan, mut turns) = (self.plan().without_turn_request(), self.no_turns());
+            if let Step::Acquired(claim_guard) = self.attempt(None, plan, &mut turns).await? {
+                return Ok(claim_guard);
+            }
         }
         let _waiting = WaiterGauge::start(self.spec.label);
         let queue_guard = self.engine.queues.enqueue(&self.queue_name, self.keys());
+        // Declared after `queue_guard`, so that the turns are given up before the next waiter can make an attempt.
+        let mut turns = self.no_turns();
+        // A reader would otherwise wait for the round trips of the readers ahead. And the waiters ahead of
+        // `acquire_or_extend` may be waiting for a lock that its owner holds.
+        let may_skip_queue = self.spec.join_existing || self.spec.key.is_shared;
         let mut seen = queue_guard.initial_counts;
-        if !queue_guard.started_as_head {
-            if !self.spec.join_existing && !self.spec.key.is_shared {
-                Box::pin(self.wait_until_head(&queue_guard)).await?;
-            } else if let Some(claim_guard) =
-                Box::pin(self.attempt_then_wait_until_head(&queue_guard)).await?
-            {
-                return Ok(self.leave_queue(queue_guard, seen, claim_guard));
-            }
-            seen = queue_guard.signal_counts();
+        let mut is_behind_head = !queue_guard.started_as_head;
+        if is_behind_head && !may_skip_queue {
+            Box::pin(self.wait_until_head(&queue_guard)).await?;
+            (seen, is_behind_head) = (queue_guard.signal_counts(), false);
         }
-        // Declared after `queue_guard`, so that the turn is given up before the next waiter can make an attempt.
-        let mut turn_guard = None;
-        loop {
-            let plan = self.plan();
-            if let Precedence::Request { since } = plan.precedence {
-                turn_guard.get_or_insert_with(|| {
-                    self.engine.turns.register(self.spec.key.clone(), since)
-                });
-            }
-            let sleep = match self.attempt(Some(&queue_guard), plan).await? {
-                Step::Acquired(claim_guard) => {
-                    // Only a grant of a request for the turn deletes that turn.
-                    match (turn_guard, plan.precedence) {
-                        (Some(turn_guard), Precedence::Request { .. }) => {
-                            turn_guard.finish(claim_guard.claim());
-                        }
-                        (turn_guard, _) => drop(turn_guard),
-                    }
-                    return Ok(self.leave_queue(queue_guard, seen, claim_guard));
-                }
+        let claim_guard = loop {
+            let plan =
+                if is_behind_head { self.plan().without_turn_request() } else { self.plan() };
+            let sleep = match self.attempt(Some(&queue_guard), plan, &mut turns).await? {
+                Step::Acquired(claim_guard) => break claim_guard,
                 Step::Retry(sleep) => sleep,
             };
-            Box::pin(self.sleep(&queue_guard, seen, sleep)).await?;
+            queue_guard.end_admission();
+            let acquired = if may_skip_queue && !queue_guard.is_ready(Event::Head) {
+                Box::pin(self.sleep_behind_head(&queue_guard, seen, sleep, &mut turns)).await?
+            } else {
+                Box::pin(self.sleep(&queue_guard, seen, sleep, &mut turns)).await?
+            };
+            if let Some(claim_guard) = acquired {
+                break claim_guard;
+            }
             // In a group, an earlier waiter that was skipped may have become the head again.
             if !queue_guard.is_ready(Event::Head) {
                 Box::pin(self.wait_until_head(&queue_guard)).await?;
             }
-            seen = queue_guard.signal_counts();
-        }
+            (seen, is_behind_head) = (queue_guard.signal_counts(), false);
+        };
+        Ok(self.leave_queue(queue_guard, seen, claim_guard))
     }
 
-    /// Leaves the queue. After acquiring a new lock, leaves as its holder, so that the next waiter skips its first
-    /// attempt.
+    const fn no_turns(&self) -> RequestedTurns {
+        RequestedTurns::new(self.policy.limits.started)
+    }
+
+    /// Leaves the queue. After acquiring a new exclusive lock, leaves as its holder, so that the next waiter skips its
+    /// first attempt. A reader lets the readers behind it make theirs at once.
     fn leave_queue(
         &self,
         queue_guard: QueueGuard,
@@ -219,9 +224,10 @@ impl Acquire {
     ) -> ClaimGuard {
         // In a group, another key may still be free, so the next waiter must not skip its attempt.
         // The same applies after a join: the next waiter may be able to join too, and another guard may release the
-        // lock. Nor does a reader block the next waiter for certain.
-        let is_exclusive = self.keys().len() == 1 && !self.spec.key.is_shared;
-        if is_exclusive && claim_guard.claim().origin == Origin::Acquired {
+        // lock.
+        if self.spec.key.is_shared {
+            queue_guard.leave_as_reader();
+        } else if self.keys().len() == 1 && claim_guard.claim().origin == Origin::Acquired {
             let max_expiry = claim_guard.claim().max_expiry();
             queue_guard.leave_as_holder(LocalHolder { max_expiry, counts_before_attempt: seen });
         }
@@ -229,7 +235,12 @@ impl Acquire {
     }
 
     /// Makes one attempt. Returns `Err` only if the request must end.
-    async fn attempt(&mut self, queue_guard: Option<&QueueGuard>, plan: Plan) -> Result<Step> {
+    async fn attempt(
+        &mut self,
+        queue_guard: Option<&QueueGuard>,
+        plan: Plan,
+        turns: &mut RequestedTurns,
+    ) -> Result<Step> {
         self.engine.check_open()?;
         let number = self.policy.failed_attempts.saturating_add(1);
         let started = Instant::now();
@@ -238,7 +249,7 @@ impl Acquire {
         let Self { engine, spec, group, .. } = self;
         let mut params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
         let outcome = if self.policy.limits.allows_waiting() {
-            attempt_key_or_group(engine, spec, group.as_ref(), params).await
+            attempt_key_or_group(engine, spec, group.as_ref(), params, turns).await
         } else {
             Box::pin(attempt_retrying_splits(engine, spec, group.as_ref(), &mut params)).await
         };
@@ -286,7 +297,8 @@ impl Acquire {
         if error.is_contended() {
             self.subscribe();
             env.is_subscribed = self.is_subscribed();
-            env.is_held_locally = self.engine.registry.is_held_locally(&self.spec.key);
+            env.is_held_locally =
+                self.keys().iter().all(|key| self.engine.registry.is_held_locally(key));
         }
         self.last_error = Some(error.into());
         Ok(self.policy.next_sleep(&failed_attempt, &env, &mut random::unit))
@@ -349,22 +361,19 @@ impl Acquire {
         self.check_outage_deadline()
     }
 
-    /// Like [`wait_until_head`](Self::wait_until_head), for readers and `acquire_or_extend`. Returns the lock if it is
-    /// acquired or joined in the meantime, and `None` when this request becomes the head.
+    /// Like [`sleep`](Self::sleep), for a reader or `acquire_or_extend` whose attempt has failed behind the head. Also
+    /// waits until the request is the head.
     ///
-    /// The first attempt is made at once. A reader would otherwise wait for the round trips of the readers ahead. And
-    /// the waiters ahead of `acquire_or_extend` may be waiting for a lock that its owner holds. One of them may also
-    /// acquire the lock for the same owner, so that request tries to join again every [`FALLBACK_POLL_INTERVAL`].
-    async fn attempt_then_wait_until_head(
+    /// A waiter ahead of `acquire_or_extend` may acquire the lock for the same owner, so that request tries to join
+    /// every [`FALLBACK_POLL_INTERVAL`].
+    async fn sleep_behind_head(
         &mut self,
         queue_guard: &QueueGuard,
+        seen: SignalCounts,
+        sleep: Sleep,
+        turns: &mut RequestedTurns,
     ) -> Result<Option<ClaimGuard>> {
-        let sleep =
-            match self.attempt(Some(queue_guard), self.plan().without_turn_request()).await? {
-                Step::Acquired(claim_guard) => return Ok(Some(claim_guard)),
-                Step::Retry(sleep) => sleep,
-            };
-        let mut is_head = queue_guard.is_ready(Event::Head);
+        let mut is_head = false;
         while !is_head {
             let next_poll = Instant::now() + FALLBACK_POLL_INTERVAL;
             if !self.wait_for_event(queue_guard, Event::Head, Some(next_poll)).await {
@@ -382,7 +391,7 @@ impl Acquire {
                 return Ok(Some(joined));
             }
         }
-        self.sleep(queue_guard, queue_guard.initial_counts, sleep).await.map(|()| None)
+        self.sleep(queue_guard, seen, sleep, turns).await
     }
 
     /// Joins the owner's existing lock, if there is one. Errors are ignored: the head of the queue detects outages.
@@ -393,19 +402,50 @@ impl Acquire {
     }
 
     /// Sleeps after a failed attempt. `seen` are the signal counts from before that attempt.
+    ///
+    /// The delay of a limited retry policy can outlast a turn, so the waiter requests the turn in between. Returns the
+    /// lock if one of those attempts acquires it.
     async fn sleep(
         &mut self,
         queue_guard: &QueueGuard,
         seen: SignalCounts,
         sleep: Sleep,
-    ) -> Result<()> {
+        turns: &mut RequestedTurns,
+    ) -> Result<Option<ClaimGuard>> {
         // Ignore reconnects up to now: the attempt has already tried any node that reconnected while it ran.
         let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
-        if self.wait_for_signal(queue_guard, seen, sleep).await {
-            self.check_outage_deadline()
-        } else {
-            Err(self.wait_timeout_error())
+        loop {
+            let turn_due = self.policy.turn_request_due(sleep, &self.env(None));
+            let until = turn_due.unwrap_or(sleep.until);
+            if !self.wait_for_signal(queue_guard, seen, Sleep { until, ..sleep }).await {
+                return Err(self.wait_timeout_error());
+            }
+            self.check_outage_deadline()?;
+            let signal = Event::Signal { seen_counts: seen, wake_on: sleep.wake_on };
+            if turn_due.is_none_or(|due| Instant::now() < due) || queue_guard.is_ready(signal) {
+                return Ok(None);
+            }
+            if let Some(claim_guard) = Box::pin(self.request_turn(queue_guard, turns)).await {
+                return Ok(Some(claim_guard));
+            }
         }
+    }
+
+    /// Makes an attempt that requests the turn and is not a retry. Errors are left for the next retry to find.
+    async fn request_turn(
+        &mut self,
+        queue_guard: &QueueGuard,
+        turns: &mut RequestedTurns,
+    ) -> Option<ClaimGuard> {
+        let env = self.env(self.outage().as_ref());
+        let Plan { fanout, precedence, deadline } = self.policy.plan_turn_request(&env)?;
+        self.spec.precedence = precedence;
+        let attempt_number = self.policy.failed_attempts;
+        let params =
+            AttemptParams { attempt_number, fanout, deadline, queue_guard: Some(queue_guard) };
+        attempt_key_or_group(&self.engine, &self.spec, self.group.as_ref(), params, turns)
+            .await
+            .ok()
     }
 
     /// Waits for the end of `sleep` or one of its signals. Returns `false` if the wait deadline comes first.

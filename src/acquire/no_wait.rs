@@ -22,6 +22,7 @@ use super::{
     any::{AnyOf, AttemptParams},
     attempt::{AttemptError, Fanout, LockSpec, attempt},
     attempt_key_or_group, attempt_span, record_result,
+    turns::RequestedTurns,
 };
 use crate::{
     engine::{Engine, claim_guard::ClaimGuard},
@@ -63,8 +64,9 @@ pub(super) async fn attempt_retrying_splits(
 ) -> Result<ClaimGuard, AttemptError> {
     let mut retries = SplitRetries::new(engine, params.deadline);
     spec.must_identify_split = true;
+    let mut turns = RequestedTurns::new(retries.attempt_started);
     loop {
-        let retry = match attempt_key_or_group(engine, spec, group, *params).await {
+        let retry = match attempt_key_or_group(engine, spec, group, *params, &mut turns).await {
             Ok(claim_guard) => return Ok(claim_guard),
             Err(failure) => retries.on_failure(failure)?,
         };

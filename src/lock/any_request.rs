@@ -68,8 +68,8 @@ impl LockAnyRequest {
     ///
     /// If a lock is free, this usually takes one round trip. If other processes hold some of the locks, it may take two
     /// more: one to find a free lock, and one to acquire it. The release of any of the locks wakes the waiters. Within
-    /// one manager, waiters are served in order of arrival. Unlike the waiters for a single lock, those of different
-    /// managers are not ordered, so a busy process can starve the others.
+    /// one manager, waiters are served in order of arrival. Between managers, the oldest waiter
+    /// [goes first](crate::guide::using#fairness) once it has waited for 100 ms.
     ///
     /// # Cancel safety
     ///

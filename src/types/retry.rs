@@ -37,6 +37,9 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// - A node reconnects during an outage.
 /// - The [outage timeout](crate::LockManagerBuilder::outage_patience) would end the request during the delay. The retry
 ///   is then made shortly before that.
+///
+/// A waiter that receives release notices keeps its place in [the order](crate::guide::using#fairness) during a delay,
+/// with an attempt after 100 ms and then about every 2 seconds. These attempts are not retries.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,

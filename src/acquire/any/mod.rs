@@ -11,7 +11,10 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use self::search::SlotSearch;
-use super::attempt::{AttemptError, Fanout, Hints, LockSpec};
+use super::{
+    attempt::{AttemptError, Fanout, Hints, LockSpec},
+    turns::RequestedTurns,
+};
 use crate::{
     engine::{
         Engine,
@@ -54,15 +57,20 @@ impl AnyOf {
     }
 
     /// Acquires one of the free locks. If there is none, returns the error for the lock that expires first.
-    pub(crate) async fn attempt(
+    pub(super) async fn attempt(
         &self,
         engine: &Arc<Engine>,
         spec: &LockSpec,
         params: AttemptParams<'_>,
+        turns: &mut RequestedTurns,
     ) -> Result<ClaimGuard, AttemptError> {
         let slots =
             params.queue_guard.and_then(QueueGuard::slots).unwrap_or_else(|| Slots::new(&self.0));
-        SlotSearch::new(&self.0, engine, spec, params, slots).run().await
+        let mut outcome = SlotSearch::new(&self.0, engine, spec, params, slots, turns).run().await;
+        if let Err(failure) = &mut outcome {
+            failure.hints.has_turn = turns.keys_with_turn().next().is_some();
+        }
+        outcome
     }
 }
 
@@ -71,7 +79,10 @@ impl AnyOf {
 struct Failures {
     /// The failure that sorts first by [`expiry_order`].
     earliest_failure: Option<AttemptError>,
-    /// Each hint that any of the failures has.
+    /// The first failure on a free lock for which an older waiter has the turn. That waiter may be dead, so the request
+    /// must try again when the turn ends.
+    yield_failure: Option<AttemptError>,
+    /// Whether any failure suggests a retry soon, or has a foreign holder. The other hints are not merged.
     hints: Hints,
     /// Whether a lock may be free although the search did not get it, because other attempts blocked it.
     is_split: bool,
@@ -101,13 +112,19 @@ impl Failures {
                 _ => {}
             }
         }
-        if self
+        if failure.hints.has_yielded {
+            self.yield_failure.get_or_insert(failure);
+        } else if self
             .earliest_failure
             .as_ref()
             .is_none_or(|earliest| expiry_order(&failure) < expiry_order(earliest))
         {
             self.earliest_failure = Some(failure);
         }
+    }
+
+    const fn is_empty(&self) -> bool {
+        self.earliest_failure.is_none() && self.yield_failure.is_none()
     }
 
     /// Records that the search has ended before it knew that every lock is held.
@@ -118,10 +135,12 @@ impl Failures {
 
     #[expect(clippy::expect_used, reason = "a group has keys, and each was refused")]
     fn into_error(self) -> AttemptError {
-        let failure = self.earliest_failure.expect("some lock was refused");
+        let failures = self.earliest_failure.into_iter().chain(self.yield_failure);
+        let failure = failures.min_by_key(expiry_order).expect("some lock was refused");
+        let hints = Hints { has_yielded: failure.hints.has_yielded, ..self.hints };
         let is_contended = failure.error.is_contended();
         let health = self.health.filter(|_| is_contended).unwrap_or(failure.health);
-        AttemptError { hints: self.hints, is_split: self.is_split, health, ..failure }
+        AttemptError { hints, is_split: self.is_split, health, ..failure }
     }
 }
 

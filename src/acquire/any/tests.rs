@@ -33,7 +33,8 @@ async fn cached_candidate_prefers_free_slots_and_skips_locally_held_ones() {
     let candidates = || {
         let spec = spec(&keys[0]);
         let params = params(Fanout::All);
-        let search = SlotSearch::new(&keys, engine, &spec, params, slots.clone());
+        let mut turns = RequestedTurns::new(Instant::now());
+        let search = SlotSearch::new(&keys, engine, &spec, params, slots.clone(), &mut turns);
         (0..100)
             .map(|_| search.cached_candidate())
             .map(|candidate| {

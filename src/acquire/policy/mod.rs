@@ -107,7 +107,7 @@ pub(super) struct Env {
     pub(super) is_majority_connected: bool,
     /// Whether a majority of the nodes delivers release notices.
     pub(super) is_subscribed: bool,
-    /// Whether this manager holds the lock. Only determined after a refusal.
+    /// Whether this manager holds the lock, or all locks of the group. Only determined after a refusal.
     pub(super) is_held_locally: bool,
 }
 

@@ -2,13 +2,16 @@
 //!
 //! A request yields to the turn at first, and requests it once it has waited for [`MIN_WAIT`]. Until then, a busy
 //! process can lock a key again at once, which keeps the throughput of a hot key high.
+//!
+//! A waiter that receives notices therefore makes an attempt after [`MIN_WAIT`], and then at every fallback poll, which
+//! renews its turn. With a limited retry policy, these attempts do not count as retries.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Env, FailedAttempt, Plan, WaitPolicy};
-use crate::claim::command::Precedence;
+use super::{Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, Sleep, WaitPolicy};
+use crate::{acquire::attempt::Fanout, claim::command::Precedence};
 
 /// How long a request waits before it requests the turn.
 pub(in crate::acquire) const MIN_WAIT: Duration = Duration::from_millis(100);
@@ -25,17 +28,21 @@ pub(in crate::acquire) struct TurnState {
     is_reader: bool,
     /// Whether an attempt has requested the turn.
     pub(super) is_requested: bool,
+    /// Whether the last attempt was refused by a lock behind which the nodes give turns.
+    is_available: bool,
     /// Since when the waiter has had the turn, according to its last attempt.
     pub(super) taken_at: Option<Instant>,
 }
 
 impl TurnState {
     pub(in crate::acquire) const fn new(since: Option<u64>, is_reader: bool) -> Self {
-        Self { since, is_reader, is_requested: false, taken_at: None }
+        Self { since, is_reader, is_requested: false, is_available: false, taken_at: None }
     }
 
     pub(super) fn record(&mut self, failure: &FailedAttempt) {
         self.is_requested |= matches!(failure.precedence, Precedence::Request { .. });
+        self.is_available =
+            matches!(failure.cause, Cause::Held { .. }) && !failure.hints.has_foreign_holder;
         self.taken_at = failure.hints.has_turn.then(|| self.taken_at.unwrap_or(failure.started));
     }
 }
@@ -66,6 +73,25 @@ impl WaitPolicy {
         } else {
             Precedence::Request { since }
         }
+    }
+
+    /// When to interrupt `sleep` to request the turn, if it is the delay of a limited retry policy.
+    pub(in crate::acquire) fn turn_request_due(&self, sleep: Sleep, env: &Env) -> Option<Instant> {
+        let first_due = self.limits.started + MIN_WAIT;
+        // The subscription may still become active before the first request is due.
+        let is_first = !self.turn.is_requested && (env.is_subscribed || env.now < first_due);
+        let due = if is_first { first_due } else { env.now + FALLBACK_POLL_INTERVAL };
+        let takes_turn = self.turn.since.is_some() && self.turn.is_available;
+        (takes_turn && sleep.is_limited_delay() && due < sleep.until).then_some(due)
+    }
+
+    /// Plans the attempt for [`turn_request_due`](Self::turn_request_due). Returns `None` if there are no notices: the
+    /// waiter would then sleep through its turn.
+    pub(in crate::acquire) fn plan_turn_request(&mut self, env: &Env) -> Option<Plan> {
+        let since = self.turn.since.filter(|_| env.is_subscribed)?;
+        self.turn.is_requested = true;
+        let (fanout, deadline) = (Fanout::AllWithHealth, self.attempt_deadline(env));
+        Some(Plan { fanout, precedence: Precedence::Request { since }, deadline })
     }
 
     /// The longest that a waiter with unlimited retries may sleep behind a holder, because of the turn.

@@ -18,10 +18,9 @@ use super::{
 };
 use crate::{
     LockManager, Node,
-    claim::tally::RoundSummary,
+    claim::{command::Precedence, tally::RoundSummary},
     error::NodeError,
-    types::node_set::NodeSet,
-    types::{key::FencingConfig, retry::Retry},
+    types::{key::FencingConfig, node_set::NodeSet, retry::Retry},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -69,7 +68,10 @@ fn acquire_without_turns(manager: &LockManager) -> Acquire {
 
 /// Makes an attempt that must fail without ending the request.
 async fn failed_attempt(acquire: &mut Acquire) {
-    assert!(matches!(acquire.attempt(None, acquire.plan()).await, Ok(Step::Retry(_))));
+    assert!(matches!(
+        acquire.attempt(None, acquire.plan(), &mut acquire.no_turns()).await,
+        Ok(Step::Retry(_))
+    ));
 }
 
 /// Reports a failed round to all nodes, without sending anything.
@@ -110,7 +112,10 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
             let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
             acquire.engine.queues.on_released("k", 7, || false);
             let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
-            acquire.sleep(&queue_guard, queue_guard.initial_counts, sleep).await.unwrap();
+            acquire
+                .sleep(&queue_guard, queue_guard.initial_counts, sleep, &mut acquire.no_turns())
+                .await
+                .unwrap();
             let failure = AttemptError {
                 hints: Hints { retry_soon, ..Hints::default() },
                 ..attempt_error(held(30 * SECOND), QuorumHealth::Available)
@@ -145,7 +150,10 @@ async fn leftover_on_first_node_blocks_only_few_attempts() {
         }
         acquire.policy.contention = contention;
         assert!(
-            matches!(acquire.attempt(None, acquire.plan()).await, Ok(Step::Acquired(_))),
+            matches!(
+                acquire.attempt(None, acquire.plan(), &mut acquire.no_turns()).await,
+                Ok(Step::Acquired(_))
+            ),
             "{contention:?}"
         );
     }

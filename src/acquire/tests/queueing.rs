@@ -87,7 +87,12 @@ async fn reconnect_during_attempt_does_not_end_next_sleep() {
     fixture.engine.queues.on_reconnected();
     let next_sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::Reconnected] };
     acquire(&fixture.manager, limits(None))
-        .sleep(&queue_guard, queue_guard.initial_counts, next_sleep)
+        .sleep(
+            &queue_guard,
+            queue_guard.initial_counts,
+            next_sleep,
+            &mut RequestedTurns::new(Instant::now()),
+        )
         .await
         .unwrap();
     assert_eq!(Instant::now(), next_sleep.until);

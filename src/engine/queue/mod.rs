@@ -1,5 +1,6 @@
 //! Wait queues. A *waiter* is an acquire request that is waiting for a lock. A manager's waiters for a key form a FIFO
-//! queue, and only the head of the queue tries to acquire the lock.
+//! queue, and only the head of the queue tries to acquire the lock. When the head is a reader and succeeds, the
+//! readers up to the next writer are *admitted*: each of them counts as the head for one attempt.
 //!
 //! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
 //! delivered, so the head also detects those that arrive while it is busy with an attempt.
@@ -78,6 +79,8 @@ struct Waiter {
     /// Whether the waiter is left out when the head is determined. It is while it tries one lock of a group, so that
     /// the next waiter can try another lock concurrently.
     is_skipped: bool,
+    is_reader: bool,
+    is_admitted: bool,
 }
 
 impl Queues {
@@ -89,7 +92,14 @@ impl Queues {
         let initial_counts = queue.signal_counts;
         let started_as_head = queue.head().is_none();
         queue.next_waiter_id += 1;
-        queue.waiters.push_back(Waiter { id: waiter_id, waker: None, is_skipped: false });
+        let is_reader = matches!(keys, [key] if key.is_shared);
+        queue.waiters.push_back(Waiter {
+            id: waiter_id,
+            waker: None,
+            is_skipped: false,
+            is_reader,
+            is_admitted: false,
+        });
         drop(state);
         QueueGuard {
             queues: self.clone(),
@@ -280,7 +290,9 @@ impl QueueTable {
             return true;
         };
         match event {
-            Event::Head => queue.is_head(queue_guard.waiter_id),
+            Event::Head => {
+                queue.is_head(queue_guard.waiter_id) || queue.is_admitted(queue_guard.waiter_id)
+            }
             Event::Signal { seen_counts: seen, wake_on } => {
                 queue.signal_counts.has_new(wake_on, seen)
             }
@@ -348,6 +360,21 @@ impl WaitQueue {
         self.head().is_some_and(|head| head.id == waiter_id)
     }
 
+    fn is_admitted(&self, waiter_id: u64) -> bool {
+        self.position(waiter_id).is_some_and(|position| self.waiters[position].is_admitted)
+    }
+
+    /// Admits the readers that directly follow the head.
+    fn admit_readers(&mut self) {
+        // This ends the delay of a limited retry policy, even if the lock became free without a notice.
+        self.signal_counts.record(Signal::MaybeFree);
+        self.holder = None;
+        for reader in self.waiters.iter_mut().skip(1).take_while(|waiter| waiter.is_reader) {
+            reader.is_admitted = true;
+            reader.wake();
+        }
+    }
+
     fn position(&self, waiter: u64) -> Option<usize> {
         self.waiters.binary_search_by_key(&waiter, |waiter| waiter.id).ok()
     }
@@ -411,6 +438,26 @@ impl QueueGuard {
     /// Leaves the queue after acquiring the lock. The next waiter then skips an attempt that would be refused.
     pub(crate) fn leave_as_holder(mut self, holder: LocalHolder) {
         self.leave(Some(holder));
+    }
+
+    /// Leaves the queue after acquiring the lock as a reader. If this waiter is the head, the readers behind it are
+    /// admitted, unless they were admitted together with it.
+    pub(crate) fn leave_as_reader(self) {
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
+            && queue.is_head(self.waiter_id)
+            && !queue.is_admitted(self.waiter_id)
+        {
+            queue.admit_readers();
+        }
+    }
+
+    /// Makes an admitted reader wait for the head again, after its attempt has failed.
+    pub(crate) fn end_admission(&self) {
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
+            && let Some(position) = queue.position(self.waiter_id)
+        {
+            queue.waiters[position].is_admitted = false;
+        }
     }
 
     /// The earlier waiter of this queue that acquired the lock. Returns `None` if there is none, or if a release has
@@ -521,7 +568,7 @@ impl SignalCounts {
 /// What a waiter waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The waiter becomes the head of the queue.
+    /// The waiter becomes the head of the queue, or is admitted as a reader.
     Head,
     /// One of the signals in `wake_on` arrives after `seen_counts` was copied.
     Signal { seen_counts: SignalCounts, wake_on: &'static [Signal] },

@@ -29,6 +29,8 @@ struct SlotTable {
     slots: Vec<Slot>,
     /// One entry for each lock.
     recent_releases: Vec<RecentReleases>,
+    /// For each lock, when a notice or a scan last showed that it had changed hands.
+    changed_at: Vec<Option<Instant>>,
     scan_count: u64,
 }
 
@@ -47,7 +49,8 @@ impl Slots {
     pub(crate) fn new(keys: &[Arc<Key>]) -> Arc<Self> {
         let slots = vec![Slot::Unknown; keys.len()];
         let recent_releases = vec![RecentReleases::default(); keys.len()];
-        let state = Mutex::new(SlotTable { slots, recent_releases, scan_count: 0 });
+        let changed_at = vec![None; keys.len()];
+        let state = Mutex::new(SlotTable { slots, recent_releases, changed_at, scan_count: 0 });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }
 
@@ -63,10 +66,27 @@ impl Slots {
     }
 
     pub(super) fn mark_free(&self, name: &str) {
-        self.index(name).into_iter().for_each(|index| self.set(index, Slot::Free));
+        let Some(index) = self.index(name) else { return };
+        let mut state = lock(&self.state);
+        state.slots[index] = Slot::Free;
+        state.changed_at[index] = Some(Instant::now());
     }
 
-    fn index(&self, name: &str) -> Option<usize> {
+    pub(crate) fn is_free(&self, index: usize) -> bool {
+        lock(&self.state).slots[index] == Slot::Free
+    }
+
+    /// The indices of the taken locks, each with the time at which it was last seen to change hands.
+    pub(crate) fn taken_with_last_change(&self) -> Vec<(usize, Option<Instant>)> {
+        let state = lock(&self.state);
+        let is_taken = |index: &usize| matches!(state.slots[*index], Slot::Taken { .. });
+        (0..state.slots.len())
+            .filter(is_taken)
+            .map(|index| (index, state.changed_at[index]))
+            .collect()
+    }
+
+    pub(crate) fn index(&self, name: &str) -> Option<usize> {
         self.names.binary_search_by(|other| (**other).cmp(name)).ok()
     }
 
@@ -90,14 +110,15 @@ impl Slots {
         found: OwnerToken,
         min_expiry: Instant,
     ) -> bool {
-        let slot = &mut lock(&self.state).slots[index];
-        if let Slot::Taken { value: Some(value), expires_at: Some(expires_at) } = slot
-            && *value == found
-            && *expires_at > min_expiry
-        {
-            return true;
+        let SlotTable { slots, changed_at, .. } = &mut *lock(&self.state);
+        if let Slot::Taken { value: Some(value), expires_at } = &slots[index] {
+            if *value != found {
+                changed_at[index] = Some(Instant::now());
+            } else if *expires_at > Some(min_expiry) {
+                return true;
+            }
         }
-        *slot = Slot::Taken { value: Some(found), expires_at: None };
+        slots[index] = Slot::Taken { value: Some(found), expires_at: None };
         false
     }
 

@@ -172,7 +172,7 @@ async fn requests_that_cannot_wait_ignore_turn(fixture: Fixture) {
     request().wait_timeout(Duration::ZERO).await.unwrap().release().await.unwrap();
     request().retry(Retry::never()).await.unwrap().release().await.unwrap();
     request().unfenced().await.unwrap().release().await.unwrap();
-    manager.lock_any(["k"]).await.unwrap().release().await.unwrap();
+    manager.lock_any(["k"]).try_acquire().await.unwrap().release().await.unwrap();
     for server in fixture.servers() {
         assert!(server.pttl(TURN) > Some(secs(300)) && is_flagged(server));
     }

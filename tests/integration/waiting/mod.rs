@@ -1,5 +1,7 @@
 //! Waiting for a lock, including during outages.
 
+#[cfg(feature = "test-util")]
+mod all_kinds;
 mod fairness;
 mod hand_over;
 mod outage;

@@ -3,8 +3,13 @@
 //! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
 //! reads the state of many locks without acquiring any. This manager's requests for the group (the *waiters*) form a
 //! queue, and normally only its head searches.
+//!
+//! A search takes part in the order of waiters key by key. An attempt on a lock that has just changed hands requests
+//! the turn there, like any other attempt of its age. If no lock is free, the search also makes such attempts on a few
+//! held locks, as [`RequestedTurns`] selects them.
 
 use std::{
+    cmp::Reverse,
     convert::Infallible,
     future::{Future, pending},
     sync::Arc,
@@ -20,7 +25,9 @@ use crate::{
         any::{AttemptParams, Failures},
         attempt::{AttemptError, LockSpec, attempt},
         attempt_span,
+        turns::{MAX_TURNS, RequestedTurns},
     },
+    claim::command::Precedence,
     engine::{
         Engine,
         claim_guard::ClaimGuard,
@@ -59,11 +66,13 @@ pub(super) struct SlotSearch<'a> {
     spec: &'a LockSpec,
     params: AttemptParams<'a>,
     slots: Arc<Slots>,
+    turns: &'a mut RequestedTurns,
     failures: Failures,
     /// The `AlreadyHeld` error for the last lock that this search found held. Unlike `failures`, it survives a new
     /// scan. It is reported if the deadline cuts a later attempt short.
     last_held_error: Option<Error>,
-    /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder.
+    /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder,
+    /// such as the turn of an older waiter.
     unusable_indices: Vec<usize>,
     /// The value of [`Slots::scan_count`] when this search last attempted a lock. If the count is still the same, that
     /// attempt has failed and the cache has not been refreshed since.
@@ -96,6 +105,7 @@ impl<'a> SlotSearch<'a> {
         spec: &'a LockSpec,
         params: AttemptParams<'a>,
         slots: Arc<Slots>,
+        turns: &'a mut RequestedTurns,
     ) -> Self {
         let failures = Failures::default();
         let unusable_indices = Vec::new();
@@ -105,6 +115,7 @@ impl<'a> SlotSearch<'a> {
             spec,
             params,
             slots,
+            turns,
             failures,
             last_held_error: None,
             unusable_indices,
@@ -143,6 +154,9 @@ impl<'a> SlotSearch<'a> {
     /// Picks a candidate from the cache. Returns `None` if a scan is needed: the cache has no candidate, or an attempt
     /// of this search has failed since the last scan.
     pub(super) fn cached_candidate(&self) -> Option<Candidate> {
+        if let Some(candidate) = self.free_slot_with_turn() {
+            return Some(candidate);
+        }
         let scan_count = self.slots.scan_count();
         if self.scan_count_at_last_attempt == Some(scan_count) {
             return None;
@@ -151,6 +165,44 @@ impl<'a> SlotSearch<'a> {
             None if scan_count == 0 => self.choose_slot(|slot| *slot == Slot::Unknown),
             free => free,
         }
+    }
+
+    /// The indices of the locks on which this request has the turn.
+    fn indices_with_turn(&self) -> impl Iterator<Item = usize> {
+        self.turns.keys_with_turn().filter_map(|key| self.slots.index(&key.name))
+    }
+
+    /// A lock that is cached as free and that nobody else can take, because this request has the turn.
+    fn free_slot_with_turn(&self) -> Option<Candidate> {
+        let is_free = |index: &usize| self.slots.is_free(*index) && self.is_usable(*index);
+        let index = self.indices_with_turn().find(is_free)?;
+        Some(Candidate { index, has_alternative: false })
+    }
+
+    fn is_usable(&self, index: usize) -> bool {
+        !self.unusable_indices.contains(&index)
+            && !self.engine.registry.is_held_locally(&self.keys[index])
+    }
+
+    /// The next held lock on which to request the turn. Those that changed hands most recently come first, because
+    /// they are the most likely to do so again.
+    fn next_turn_to_request(&self) -> Option<usize> {
+        // The nodes give no turn behind another library's lock.
+        if !matches!(self.spec.precedence, Precedence::Request { .. })
+            || self.failures.hints.has_foreign_holder
+        {
+            return None;
+        }
+        let now = Instant::now();
+        let mut wanted = self.slots.taken_with_last_change();
+        wanted.retain(|(index, changed_at)| {
+            self.turns.should_request(&self.keys[*index], *changed_at, now)
+        });
+        // Among equals, different waiters should pick different locks.
+        let offset = if wanted.is_empty() { 0 } else { random::index(wanted.len()) };
+        wanted.rotate_left(offset);
+        wanted.sort_by_key(|(_, changed_at)| Reverse(*changed_at));
+        wanted.into_iter().map(|(index, _)| index).find(|index| self.is_usable(*index))
     }
 
     /// Picks a usable slot that matches `predicate` and that this manager neither holds nor is acquiring. The choice is
@@ -162,9 +214,7 @@ impl<'a> SlotSearch<'a> {
                 return None;
             }
             let index = indices.swap_remove(random::index(indices.len()));
-            if !self.unusable_indices.contains(&index)
-                && !self.engine.registry.is_held_locally(&self.keys[index])
-            {
+            if self.is_usable(index) {
                 return Some(index);
             }
         };
@@ -174,11 +224,14 @@ impl<'a> SlotSearch<'a> {
     /// Tries to acquire one lock. Returns `Ok(None)` if this lock is held or unusable, in which case another lock may
     /// still be acquired. Returns `Err` for a failure that would affect every lock.
     async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
-        let spec = LockSpec { key: self.keys[index].clone(), ..self.spec.clone() };
+        let key = self.keys[index].clone();
+        let precedence = self.turns.begin_attempt(self.engine, &key, self.spec.precedence);
+        let spec = LockSpec { key, precedence, ..self.spec.clone() };
         let span = attempt_span(&spec, self.params.attempt_number);
         let AttemptParams { fanout, deadline, .. } = self.params;
-        let attempt = attempt(self.engine, &spec, fanout, deadline).instrument(span);
-        let failure = match attempt.await {
+        let outcome = attempt(self.engine, &spec, fanout, deadline).instrument(span).await;
+        self.turns.end_attempt(&spec, &outcome);
+        let failure = match outcome {
             Ok(claim_guard) => {
                 self.slots.set(index, Slot::Taken { value: None, expires_at: None });
                 return Ok(Some(claim_guard));
@@ -196,6 +249,10 @@ impl<'a> SlotSearch<'a> {
             }
             let expires_at = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
             self.slots.set(index, Slot::Taken { value: None, expires_at });
+            if failure.hints.has_yielded {
+                // A scan would show the lock as free again.
+                self.unusable_indices.push(index);
+            }
         } else if matches!(failure.health, QuorumHealth::PermanentFailure)
             || failure.health.is_outage() && self.engine.quorum.has_cluster()
         {
@@ -219,13 +276,15 @@ impl<'a> SlotSearch<'a> {
         }
     }
 
-    /// Scans the group for a free lock: first [`FIRST_SCAN_SIZE`] keys from a random offset, then the rest if none of
-    /// those is free. If no lock is free, returns what the scan found as the error.
+    /// Scans the group for a free lock: first [`FIRST_SCAN_SIZE`] keys, which are those with a turn and others from a
+    /// random offset, then the rest if none of those is free. If no lock is free, returns what the scan found as the error.
     async fn scan(&mut self) -> Result<Candidate, ScanSummary> {
         self.failures.clear_contended();
         self.slots.begin_scan();
         let mut indices: Vec<usize> = (0..self.keys.len()).collect();
         indices.rotate_left(random::index(self.keys.len()));
+        let with_turn: Vec<usize> = self.indices_with_turn().collect();
+        indices.sort_by_key(|index| !with_turn.contains(index));
         let (first, others) = indices.split_at(FIRST_SCAN_SIZE.min(indices.len()));
         let mut summary = ScanSummary::default();
         for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
@@ -262,15 +321,17 @@ impl<'a> SlotSearch<'a> {
                     }
                 }
             }
-            if let Some(free) = self.choose_slot(|slot| *slot == Slot::Free) {
+            if let Some(free) =
+                self.free_slot_with_turn().or_else(|| self.choose_slot(|slot| *slot == Slot::Free))
+            {
                 return Ok(free);
             }
         }
         Err(summary)
     }
 
-    /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and if none is acquired,
-    /// returns an error for the held lock that expires first.
+    /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and requests the turn on a
+    /// few held ones. If none is acquired, returns an error for the held lock that expires first.
     async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
         for &index in summary.unknown_indices.iter().take(MAX_UNKNOWN_ATTEMPTS) {
             if let Some(claim_guard) = self.try_slot(index).await? {
@@ -292,6 +353,12 @@ impl<'a> SlotSearch<'a> {
             let health = summary.health.unwrap_or(QuorumHealth::Unknown);
             self.failures.add(self.held_error(index, remaining, value.as_ref(), health));
         }
+        for _ in 0..MAX_TURNS {
+            let Some(index) = self.next_turn_to_request() else { break };
+            if let Some(claim_guard) = self.try_slot(index).await? {
+                return Ok(claim_guard);
+            }
+        }
         // If a slot is still cached as free or unknown, another waiter of this manager is trying it. That attempt may
         // fail, so retry soon. This excludes the slots that the scan could not determine: the attempts above have
         // already recorded an error for those.
@@ -301,9 +368,7 @@ impl<'a> SlotSearch<'a> {
         });
         // If no failure was recorded (another thread changed the slots after `earliest_expiry`), report lock 0 as held,
         // so that there is an error to return.
-        if let Some(index) =
-            being_tried_index.or_else(|| self.failures.earliest_failure.is_none().then_some(0))
-        {
+        if let Some(index) = being_tried_index.or_else(|| self.failures.is_empty().then_some(0)) {
             self.failures.add(self.held_error(index, None, None, QuorumHealth::Unknown));
             self.failures.mark_inconclusive();
         }

@@ -12,10 +12,17 @@ use crate::{
 
 async fn failed_search(fixture: &Fixture, keys: &[Arc<Key>], slots: Arc<Slots>) -> AttemptError {
     let spec = spec(&keys[0]);
-    SlotSearch::new(keys, &fixture.engine, &spec, params(AllWithHealth), slots)
-        .run()
-        .await
-        .unwrap_err()
+    SlotSearch::new(
+        keys,
+        &fixture.engine,
+        &spec,
+        params(AllWithHealth),
+        slots,
+        &mut RequestedTurns::new(Instant::now()),
+    )
+    .run()
+    .await
+    .unwrap_err()
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,12 +63,14 @@ async fn search_retries_soon_if_slot_was_left_untried() {
     for (count, unknown, retry_soon) in [(3, 3, false), (4, 4, true), (4, 3, true)] {
         let keys = keys(&fixture.engine, &names[..count]);
         let spec = spec(&keys[0]);
+        let mut turns = RequestedTurns::new(Instant::now());
         let search = SlotSearch::new(
             &keys,
             &fixture.engine,
             &spec,
             params(AllWithHealth),
             Slots::new(&keys),
+            &mut turns,
         );
         let summary =
             ScanSummary { unknown_indices: (0..unknown).collect(), ..ScanSummary::default() };

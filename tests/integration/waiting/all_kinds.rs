@@ -1,0 +1,168 @@
+//! Bounded waiting for readers, permits and requests with limited retries.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlatch::{LockAnyRequest, LockManager, Node, Retry};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout};
+
+#[tokio::test(start_paused = true)]
+async fn queued_readers_enter_together_in_memory() {
+    let limited = Retry::jittered(secs(60), Duration::ZERO).max_retries(3);
+    for (node_count, retry) in [(1, Retry::default()), (3, Retry::default()), (1, limited)] {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..node_count).map(|_| Node::in_memory_with_faults()).unzip();
+        let manager = || LockManager::quorum(nodes.clone()).build().unwrap();
+        let writer = manager().lock("k").await.unwrap();
+        faults.iter().for_each(|node| node.delay(millis(10)));
+        let request = manager().lock("k").shared().retry(retry);
+        let readers: Vec<_> = (0..300).map(|_| tokio::spawn(request.clone().acquire())).collect();
+        sleep(secs(1)).await;
+        drop(writer);
+        let guards = timeout(millis(60), join_all(readers)).await.expect("within six round trips");
+        assert!(guards.iter().all(|guard| matches!(guard, Ok(Ok(_)))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_that_enter_together_do_not_overtake_older_writer_in_memory() {
+    for is_same_manager in [false, true] {
+        let fixture = Fixture::in_memory(3);
+        let holder = fixture.manager().lock("k").await.unwrap();
+        let manager = fixture.manager();
+        let start_readers = || [(); 5].map(|()| tokio::spawn(manager.lock("k").shared().acquire()));
+        let older = start_readers();
+        sleep(millis(150)).await;
+        let writer_manager = if is_same_manager { manager.clone() } else { fixture.manager() };
+        let writer = tokio::spawn(writer_manager.lock("k").acquire());
+        sleep(millis(150)).await;
+        drop(holder);
+        let older = timeout(millis(10), join_all(older)).await.unwrap();
+        // Within the interval of its poll, the writer gets the turn that the first reader had.
+        sleep(secs(3)).await;
+        let younger = start_readers();
+        sleep(millis(150)).await;
+        drop(older);
+        let writer = timeout(millis(10), writer).await.unwrap().unwrap().unwrap();
+        assert!(younger.iter().all(|reader| !reader.is_finished()));
+        drop(writer);
+        timeout(millis(10), join_all(younger)).await.unwrap();
+    }
+}
+
+/// Starts workers that each take a permit again right after releasing one, so that no notice can be used in time.
+fn start_looping_workers(
+    count: usize,
+    hold: Duration,
+    request: impl Fn() -> LockAnyRequest,
+) -> JoinSet<()> {
+    let mut workers = JoinSet::new();
+    for _ in 0..count {
+        let request = request();
+        workers.spawn(async move {
+            loop {
+                let _permit = request.clone().await.unwrap();
+                sleep(hold).await;
+            }
+        });
+    }
+    workers
+}
+
+#[tokio::test(start_paused = true)]
+async fn permit_is_granted_beside_looping_workers_and_long_holds_in_memory() {
+    for (nodes, permits, long_holds) in [(1, 1, 0), (1, 2, 0), (3, 2, 1), (1, 20, 19), (1, 20, 0)] {
+        for hold in [millis(20), secs(1), secs(7)] {
+            let fixture = Fixture::in_memory(nodes);
+            let request = || fixture.manager().semaphore("k", permits);
+            let _long_holds = join_all((0..long_holds).map(|_| request().acquire())).await;
+            // One manager for all workers, so that each hand-over is local.
+            let shared = request();
+            let _workers = start_looping_workers(permits - long_holds + 1, hold, || shared.clone());
+            sleep(millis(5)).await;
+            for _ in 0..5 {
+                let permit = request().wait_timeout(millis(200) + 4 * hold).await;
+                assert!(
+                    permit.is_ok(),
+                    "{permits} permits, {long_holds} held, {hold:?}: {permit:?}"
+                );
+                drop(permit);
+                sleep(hold * 5 / 4).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn permit_is_granted_beside_looping_workers_without_notices() {
+    let fixture = Fixture::with_servers(1);
+    let request = || {
+        let builder = LockManager::single(super::queue::pooled(&fixture.servers()[0]));
+        builder.node_timeout(secs(10)).build().unwrap().semaphore("k", 2)
+    };
+    let shared = request();
+    let _workers = start_looping_workers(4, millis(5), || shared.clone());
+    eventually("both permits are held", async || fixture.lock_keys().len() == 2).await;
+    for _ in 0..3 {
+        drop(with_timeout(request().acquire()).await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn waiter_for_permit_has_few_turns_and_gives_them_up() {
+    let turn_count = |server: &Server| server.query::<Vec<String>>(&["KEYS", "*{next}*"]).len();
+    for permits in [2, 1_024] {
+        let fixture = Fixture::with_servers(1);
+        let (server, holder) = (&fixture.servers()[0], fixture.manager());
+        let keys = (0..permits).map(|index| format!("k#{index}"));
+        let _held = holder.lock_all(keys).try_acquire().await.unwrap();
+        let waiter = tokio::spawn(fixture.manager().semaphore("k", permits).acquire());
+        eventually("the waiter has a turn", async || turn_count(server) > 0).await;
+        // Each notice makes the waiter try that key, as if it had changed hands.
+        for index in 0..permits.min(20) {
+            let (channel, calls) = (format!("{{k#{index}}}:released"), server.script_calls());
+            eventually("the waiter has subscribed", async || {
+                server.query::<u64>(&["PUBLISH", &channel, "7"]) > 0
+            })
+            .await;
+            eventually("the waiter has tried", async || server.script_calls() > calls).await;
+            assert!(turn_count(server) <= 4);
+        }
+        for turn in server.query::<Vec<String>>(&["KEYS", "*{next}*"]) {
+            server.command(&["PERSIST", &turn]);
+        }
+        waiter.abort();
+        eventually("the turns are given up", async || turn_count(server) == 0).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writer_with_limited_retries_keeps_turn_during_long_delay_in_memory() {
+    for max_retries in [1, 2] {
+        let fixture = Fixture::in_memory(3);
+        let readers = fixture.manager();
+        let first = readers.lock("k").shared().await.unwrap();
+        let retry = Retry::jittered(secs(20), Duration::ZERO).max_retries(max_retries);
+        let writer = tokio::spawn(fixture.manager().lock("k").retry(retry).acquire());
+        for _ in 0..50 {
+            sleep(millis(300)).await;
+            assert!(readers.lock("k").shared().try_acquire().await.unwrap_err().is_contended());
+        }
+        drop(first);
+        drop(timeout(millis(10), writer).await.unwrap().unwrap().unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keeping_turn_neither_uses_nor_adds_retries_in_memory() {
+    let fixture = Fixture::in_memory(1);
+    let _guard = fixture.manager().lock("k").await.unwrap();
+    let (retry, started) =
+        (Retry::jittered(secs(7), Duration::ZERO).max_retries(2), Instant::now());
+    let error = fixture.manager().lock("k").retry(retry).await.unwrap_err();
+    assert!(matches!(error, redlatch::Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
+    assert!((secs(14)..secs(15)).contains(&started.elapsed()), "{:?}", started.elapsed());
+}
