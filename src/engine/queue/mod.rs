@@ -48,6 +48,8 @@ struct QueueTable {
     /// For each key, the queue names of the groups that contain it.
     groups: HashMap<Arc<str>, Vec<Arc<str>>>,
     observers: Observers,
+    /// The key that this manager released last. A request for a group tries it first.
+    last_released: Option<Arc<str>>,
     /// Whether the manager has been closed.
     is_closed: bool,
     /// The manager-wide outage. It is cleared by any round that reaches a majority, for any key.
@@ -122,37 +124,15 @@ impl Queues {
         release_id: u64,
         is_from_probe_node: impl Fn() -> bool,
     ) {
-        self.record_release(key, release_id, Source::Node, is_from_probe_node);
+        lock(&self.state).record_release(key, release_id, Source::Node, is_from_probe_node);
     }
 
     /// Like [`on_released`](Self::on_released), for a release that this manager has just sent. With `is_repeated`, the
     /// head is woken even if it already knows of this release.
-    pub(super) fn on_local_release(&self, key: &str, release_id: u64, is_repeated: bool) {
-        self.record_release(key, release_id, Source::Local, || is_repeated);
-    }
-
-    fn record_release(
-        &self,
-        key: &str,
-        release_id: u64,
-        source: Source,
-        wakes_if_duplicate: impl Fn() -> bool,
-    ) {
+    pub(super) fn on_local_release(&self, key: &Arc<str>, release_id: u64, is_repeated: bool) {
         let mut state = lock(&self.state);
-        state.observers.notify(key, Some(release_id));
-        state.for_each_queue(key, |queue| {
-            let age = match &queue.slots {
-                Some(slots) => slots.record_release(key, release_id, source),
-                None => queue.recent_releases.record(release_id, source),
-            };
-            match age {
-                NoticeAge::New => queue.signal_counts.record(Signal::Release),
-                NoticeAge::Duplicate if wakes_if_duplicate() => {}
-                NoticeAge::Duplicate | NoticeAge::Stale => return,
-            }
-            queue.slots.iter().for_each(|slots| slots.mark_free(key));
-            queue.signal(Signal::MaybeFree);
-        });
+        state.last_released = Some(key.clone());
+        state.record_release(key, release_id, Source::Local, || is_repeated);
     }
 
     /// Wakes the head of the queue and the observers of `key`, so that they check its state again.
@@ -179,6 +159,11 @@ impl Queues {
             }
             QuorumHealth::PermanentFailure | QuorumHealth::Unknown => {}
         }
+    }
+
+    /// The key that this manager released last.
+    pub(crate) fn last_released(&self) -> Option<Arc<str>> {
+        lock(&self.state).last_released.clone()
     }
 
     /// Whether a request of this manager is waiting for `key` alone.
@@ -236,6 +221,29 @@ impl QueueTable {
                 }
             }
         }
+    }
+
+    fn record_release(
+        &mut self,
+        key: &str,
+        release_id: u64,
+        source: Source,
+        wakes_if_duplicate: impl Fn() -> bool,
+    ) {
+        self.observers.notify(key, Some(release_id));
+        self.for_each_queue(key, |queue| {
+            let age = match &queue.slots {
+                Some(slots) => slots.record_release(key, release_id, source),
+                None => queue.recent_releases.record(release_id, source),
+            };
+            match age {
+                NoticeAge::New => queue.signal_counts.record(Signal::Release),
+                NoticeAge::Duplicate if wakes_if_duplicate() => {}
+                NoticeAge::Duplicate | NoticeAge::Stale => return,
+            }
+            queue.slots.iter().for_each(|slots| slots.mark_free(key));
+            queue.signal(Signal::MaybeFree);
+        });
     }
 
     /// Visits the queue for `key` and the queues of all groups that contain it.

@@ -72,8 +72,8 @@ impl Slots {
         state.changed_at[index] = Some(Instant::now());
     }
 
-    pub(crate) fn is_free(&self, index: usize) -> bool {
-        lock(&self.state).slots[index] == Slot::Free
+    pub(crate) fn is(&self, index: usize, slot: &Slot) -> bool {
+        lock(&self.state).slots[index] == *slot
     }
 
     /// The indices of the taken locks, each with the time at which it was last seen to change hands.

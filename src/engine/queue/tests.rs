@@ -128,11 +128,11 @@ fn notice_of_earlier_release_signals_nothing() {
 fn local_release_signals_again_only_if_it_was_repeated() {
     let (queues, key) = (queues(), key("k"));
     let queue_guard = enqueue(&queues, &key);
-    queues.on_local_release("k", 7, false);
+    queues.on_local_release(&"k".into(), 7, false);
     let seen = queue_guard.signal_counts();
     queues.on_released("k", 7, || true);
     assert_eq!(new_signals(&queue_guard, seen), []);
-    queues.on_local_release("k", 7, true);
+    queues.on_local_release(&"k".into(), 7, true);
     assert_eq!(new_signals(&queue_guard, seen), [MaybeFree]);
 }
 

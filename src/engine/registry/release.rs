@@ -95,7 +95,7 @@ impl Registry {
             // Other readers may still have the lock. If not, the nodes' notices will show that.
             Some(_) if claim.identity.key.is_shared => self.queues.resync(claim.key()),
             Some(Notice::Released { release_id }) => {
-                self.queues.on_local_release(claim.key(), release_id, is_repeated);
+                self.queues.on_local_release(&claim.identity.key.name, release_id, is_repeated);
             }
             Some(Notice::Recheck) => self.queues.resync(claim.key()),
             None => {}

@@ -97,6 +97,15 @@ async fn permit_is_granted_beside_looping_workers_and_long_holds_in_memory() {
 }
 
 #[tokio::test]
+async fn request_tries_permit_that_its_manager_released_last_in_memory() {
+    let request = Fixture::in_memory(1).manager().semaphore("k", 100);
+    let key = request.clone().await.unwrap().key().to_owned();
+    for _ in 0..5 {
+        assert_eq!(request.clone().await.unwrap().key(), key);
+    }
+}
+
+#[tokio::test]
 async fn permit_is_granted_beside_looping_workers_without_notices() {
     let fixture = Fixture::with_servers(1);
     let request = || {

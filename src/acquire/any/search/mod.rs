@@ -57,7 +57,7 @@ const EXPIRY_REFRESH_WINDOW: Duration = Duration::from_secs(2);
 
 /// One search for a free lock in a group. It may attempt several locks.
 ///
-/// The search first tries a lock that is cached as free, or a random one if there has been no scan yet. If that lock is
+/// The search first tries a lock that is cached as free, or guesses one if there has been no scan yet. If that lock is
 /// taken, it scans many keys at once and tries a free one. All waiters for the group share the results through
 /// [`Slots`], so few keys are read twice.
 pub(super) struct SlotSearch<'a> {
@@ -162,9 +162,22 @@ impl<'a> SlotSearch<'a> {
             return None;
         }
         match self.choose_slot(|slot| *slot == Slot::Free) {
-            None if scan_count == 0 => self.choose_slot(|slot| *slot == Slot::Unknown),
+            None if scan_count == 0 => self.first_guess(),
             free => free,
         }
+    }
+
+    /// Picks a lock of unknown state, preferably the one that this manager has just released.
+    ///
+    /// A worker that takes a permit in a loop then keeps it until another has the turn, as with a single lock. Otherwise
+    /// the waiter that is closest to the nodes would get it whenever the worker picks another.
+    fn first_guess(&self) -> Option<Candidate> {
+        let random = self.choose_slot(|slot| *slot == Slot::Unknown)?;
+        let last_released = self.engine.queues.last_released();
+        let index = last_released.and_then(|name| self.slots.index(&name));
+        let index =
+            index.filter(|index| self.slots.is(*index, &Slot::Unknown) && self.is_usable(*index));
+        Some(Candidate { index: index.unwrap_or(random.index), ..random })
     }
 
     /// The indices of the locks on which this request has the turn.
@@ -174,7 +187,7 @@ impl<'a> SlotSearch<'a> {
 
     /// A lock that is cached as free and that nobody else can take, because this request has the turn.
     fn free_slot_with_turn(&self) -> Option<Candidate> {
-        let is_free = |index: &usize| self.slots.is_free(*index) && self.is_usable(*index);
+        let is_free = |index: &usize| self.slots.is(*index, &Slot::Free) && self.is_usable(*index);
         let index = self.indices_with_turn().find(is_free)?;
         Some(Candidate { index, has_alternative: false })
     }
