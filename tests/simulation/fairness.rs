@@ -1,6 +1,6 @@
 //! Workers that lock one key again and again without a delay, and the check that each of their waits is bounded.
 
-use std::{slice::from_ref, time::Duration};
+use std::{ops::Range, slice::from_ref, time::Duration};
 
 use tokio::time::sleep;
 
@@ -12,18 +12,19 @@ use super::{
 
 /// How long a request waits before it requests the turn.
 const MIN_WAIT: Duration = Duration::from_millis(100);
-const MAX_HOLD_MS: u64 = 20;
+pub(super) const HOLD_MS: Range<u64> = 5..20;
+pub(super) const MAX_HOLD: Duration = Duration::from_millis(HOLD_MS.end);
 /// The one-way messages from one holder to the next: release, notice, probe and its reply, acquire and its reply.
-const MESSAGES_PER_HAND_OVER: u64 = 6;
+pub(super) const MESSAGES_PER_HAND_OVER: u32 = 6;
 
 impl Plan {
     /// The documented bound: 100 ms, two holds for each older waiter, and the differences between the clocks. Two more
-    /// holds are for the current holder and for the request's own hand-over.
-    fn max_wait(&self) -> Duration {
-        let hold =
-            Duration::from_millis(MAX_HOLD_MS + MESSAGES_PER_HAND_OVER * self.max_latency_ms);
-        let workers = u32::try_from(self.processes * self.workers).expect("fits in u32");
-        MIN_WAIT + 2 * workers * hold + Duration::from_micros(self.skew)
+    /// holds are for the current holder and for the request's own hand-over, so `requests` includes the request itself.
+    /// `latency` is the longest time that one message takes.
+    pub(super) fn max_wait(&self, requests: usize, hold: Duration, latency: Duration) -> Duration {
+        let requests = u32::try_from(requests).expect("fits in u32");
+        let hold = hold + MESSAGES_PER_HAND_OVER * latency;
+        MIN_WAIT + 2 * requests * hold + Duration::from_micros(self.skew)
     }
 }
 
@@ -31,7 +32,8 @@ impl Worker {
     /// Locks the key in a loop, for long enough that a starved worker exceeds the bound.
     pub(super) async fn lock_in_loop(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
-        let (key, max_wait) = (&sim.plan.keys[0], sim.plan.max_wait());
+        let (key, latency) = (&sim.plan.keys[0], Duration::from_millis(sim.plan.max_latency_ms));
+        let max_wait = sim.plan.max_wait(sim.plan.processes * sim.plan.workers, MAX_HOLD, latency);
         let end = now() + max_wait * 3 / 2;
         let drops_guard = rng.chance(70);
         let role = sim.plan.role(rng);
@@ -51,7 +53,7 @@ impl Worker {
                 continue;
             };
             sim.oracle.acquired(&self.client().process, &guard, started, false);
-            sleep(rng.millis(5..MAX_HOLD_MS)).await;
+            sleep(rng.millis(HOLD_MS)).await;
             sim.oracle.on_release_start(&guard);
             if !drops_guard {
                 self.record_outcome(Some(guard.release().await));

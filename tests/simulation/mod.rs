@@ -177,6 +177,26 @@ fn progress_no_key_remains_after_last_guard() {
 }
 
 #[test]
+fn progress_waits_are_bounded_in_closed_loops() {
+    simulate(Kind::Progress(Scenario::ClosedLoop));
+}
+
+#[test]
+fn progress_waits_are_bounded_at_fixed_arrival_rate() {
+    simulate(Kind::Progress(Scenario::FixedRate));
+}
+
+#[test]
+fn progress_waits_are_bounded_with_many_readers() {
+    simulate(Kind::Progress(Scenario::ManyReaders));
+}
+
+#[test]
+fn progress_waits_are_bounded_for_writer_with_limited_retries() {
+    simulate(Kind::Progress(Scenario::LimitedRetries));
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
         Amnesia, Busy, Calm, Cluster, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once,

@@ -156,7 +156,8 @@ impl Plan {
         }
         let plan = Self::without_readers(kind, rng);
         if let Kind::Progress(scenario) = kind {
-            return plan.for_progress(scenario, rng);
+            let plan = plan.for_progress(scenario, rng);
+            return if scenario.checks_waits() { plan.for_waiting(rng) } else { plan };
         }
         if !kind.has_readers(seed) {
             return plan;
@@ -178,6 +179,18 @@ impl Plan {
             retention: rng.millis(ONE_DAY_MS),
             // A node that loses its data must be able to recover its counter from the clocks.
             counters_ahead: scenario != Scenario::RollingRestart && rng.chance(50),
+            ..self
+        }
+    }
+
+    /// Adds single nodes, and restricts the plan to fenced locks, because unfenced ones have no turns.
+    fn for_waiting(self, rng: &SimRng) -> Self {
+        Self {
+            nodes: *rng.pick(&[1, 1, 3, 5]),
+            processes: *rng.pick(&[2, 3, 4, 4, 4, 4, 5]),
+            unfenced: false,
+            // Counters that differ add a round to each hand-over.
+            counters_ahead: false,
             ..self
         }
     }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The greatest one-way distance between a host and a node.
-const MAX_DISTANCE_MS: u64 = 10;
+pub(super) const MAX_DISTANCE_MS: u64 = 10;
 /// The longest round trip, including the random delay of both messages.
 pub(super) const MAX_ROUND_TRIP: Duration = Duration::from_millis(2 * (MAX_DISTANCE_MS + 2));
 /// Long enough for all commands in flight to reach healthy nodes, together with the releases that follow from them.
@@ -74,6 +74,26 @@ impl Deployment {
         let deployment = Self { sim, servers, hosts };
         deployment.connect().await;
         deployment
+    }
+
+    /// Moves the host with the index `far` to about `distance_ms` from all nodes. The others are either all beside the
+    /// nodes or at random distances in between. Returns the longest time that one message can take.
+    pub(super) fn move_hosts(&self, far: usize, distance_ms: u64) -> Duration {
+        let (sim, rng) = (&self.sim, &self.sim.rng);
+        let are_others_beside = rng.chance(50);
+        for host in &self.hosts {
+            let range = match host.index {
+                index if index == far => distance_ms.div_ceil(2)..distance_ms + 1,
+                _ if are_others_beside => 0..1,
+                _ => 0..distance_ms + 1,
+            };
+            for server in &self.servers {
+                let distance = rng.millis(range.clone());
+                self.log(host, format_args!("moves to {distance:?} from {}", server.name));
+                sim.links.set_distance(&host.process, server, distance);
+            }
+        }
+        Duration::from_millis(distance_ms + sim.plan.max_latency_ms)
     }
 
     pub(super) async fn connect(&self) {

@@ -1,15 +1,18 @@
-//! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), and an ended
-//! lock is removed ([`cleanup`]).
+//! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), a waiter is
+//! served in time ([`waiting`], [`waiting_readers`]), and an ended lock is removed ([`cleanup`]).
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
-//! They run on three or five nodes, with each process at a different distance from each node, and use the public API.
+//! They run on three or five nodes, and those for waiters also on one. Each process is at a different distance from each
+//! node, and uses the public API.
 
 mod cleanup;
 mod deployment;
 mod observations;
 mod subject;
 mod survival;
+mod waiting;
+mod waiting_readers;
 mod winner;
 mod winner_rate;
 
@@ -36,17 +39,36 @@ pub(super) enum Scenario {
     RaceWithFailedMinority,
     /// Locks with several guards, tickets or no guard end.
     Cleanup,
+    /// Workers request a lock again as soon as they have released it.
+    ClosedLoop,
+    /// Requests arrive at a fixed rate, at first behind a long hold.
+    FixedRate,
+    /// Many readers queue behind a writer, once or periodically.
+    ManyReaders,
+    /// A writer with few retries and long delays waits behind overlapping readers.
+    LimitedRetries,
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
         Self::Race,
         Self::RaceWithFailedMinority,
         Self::Cleanup,
+        Self::ClosedLoop,
+        Self::FixedRate,
+        Self::ManyReaders,
+        Self::LimitedRetries,
     ];
+
+    pub(super) const fn checks_waits(self) -> bool {
+        matches!(
+            self,
+            Self::ClosedLoop | Self::FixedRate | Self::ManyReaders | Self::LimitedRetries
+        )
+    }
 }
 
 pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
@@ -57,5 +79,10 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::Race => winner::race_on_healthy_nodes(sim).await,
         Scenario::RaceWithFailedMinority => winner::race_with_failed_minority(sim).await,
         Scenario::Cleanup => cleanup::end_locks(sim).await,
+        Scenario::ClosedLoop => waiting::request_in_loops(sim).await,
+        Scenario::FixedRate => waiting::request_at_fixed_rate(sim).await,
+        Scenario::ManyReaders if sim.rng.chance(25) => waiting_readers::release_to_queue(sim).await,
+        Scenario::ManyReaders => waiting_readers::write_periodically(sim).await,
+        Scenario::LimitedRetries => waiting_readers::write_with_limited_retries(sim).await,
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::deployment::Host;
 use crate::{
-    LockGuard, LockSet, OwnerToken, Result,
+    LockGuard, LockSet, OwnerToken, Result, Retry,
     simulation::{
         plan::{ELECTION, Role, SEMAPHORE},
         process::now,
@@ -16,6 +16,7 @@ use crate::{
 
 pub(super) const KEY: &str = "k0";
 const SET: [&str; 3] = [KEY, "k1", "k2"];
+const ANY: [&str; 2] = [KEY, "k1"];
 const MAX_PERMITS: usize = 2;
 
 /// What all hosts of a schedule compete for.
@@ -29,6 +30,8 @@ pub(super) enum Subject {
     Set,
     /// A semaphore with this many permits.
     Permits(usize),
+    /// `lock_any` with two keys.
+    Any,
     /// The leadership of an election. A campaign always waits, and its lock is always renewed.
     Leader,
 }
@@ -39,6 +42,10 @@ pub(super) enum Wait {
     Never,
     /// `acquire` with this wait timeout, which may be zero.
     For(Duration),
+    /// `acquire` without a wait timeout.
+    Forever,
+    /// `acquire` without a wait timeout, and with at most `count` retries.
+    Retries { count: u32, delay: Duration },
 }
 
 /// How a host keeps its lock.
@@ -80,7 +87,17 @@ impl Subject {
             Self::Permits(permits) => {
                 (0..permits).map(|slot| format!("{SEMAPHORE}#{slot}")).collect()
             }
+            Self::Any => ANY.map(String::from).into(),
             Self::Leader => vec![ELECTION.into()],
+        }
+    }
+
+    /// How many writers can hold the subject at once.
+    pub(super) const fn capacity(self) -> usize {
+        match self {
+            Self::Permits(permits) => permits,
+            Self::Any => ANY.len(),
+            _ => 1,
         }
     }
 
@@ -102,6 +119,11 @@ macro_rules! send {
         match $wait {
             Wait::Never => Box::pin(request.try_acquire()).await,
             Wait::For(wait) => Box::pin(request.wait_timeout(wait).acquire()).await,
+            Wait::Forever => Box::pin(request.acquire()).await,
+            Wait::Retries { count, delay } => {
+                let retry = Retry::jittered(delay, Duration::ZERO).max_retries(count);
+                Box::pin(request.retry(retry).acquire()).await
+            }
         }
     }};
 }
@@ -120,7 +142,8 @@ impl Request {
         guards
     }
 
-    async fn acquire(self, host: &Host, wait: Wait) -> Result<Vec<LockGuard>> {
+    /// Like [`send`](Self::send), but without the safety checks. Must run in the host's process.
+    pub(super) async fn acquire(self, host: &Host, wait: Wait) -> Result<Vec<LockGuard>> {
         let manager = &host.manager;
         let request = match self.subject {
             Subject::Set => {
@@ -129,6 +152,7 @@ impl Request {
             Subject::Permits(permits) => {
                 return Ok(vec![send!(manager.semaphore(SEMAPHORE, permits), self, wait)?]);
             }
+            Subject::Any => return Ok(vec![send!(manager.lock_any(ANY), self, wait)?]),
             Subject::Leader => {
                 let wait = if let Wait::For(wait) = wait { wait } else { Duration::ZERO };
                 let campaign = Box::pin(manager.election(ELECTION).ttl(self.ttl).campaign());
