@@ -121,7 +121,7 @@ const NOTES: &str = "\
   over all servers. Allocations are counted in a separate, untimed lap.
 - `bare`: `SET key token NX PX` and `EVALSHA` of a compare-and-delete on one shared multiplexed connection. On a quorum
   it sends to all nodes at once and continues at a majority. It waits by retrying without a delay. All contenders use
-  `TCP_NODELAY`.
+  `TCP_NODELAY`, except for `rslock (Nagle)`, which has the default socket options of rslock and redis-rs.
 - `bare (again)`: a second, identical client. The distance of its ratios from 1 shows the measurement noise.
 - spawned: the caller is a task on a multi-threaded runtime; `tokio::main`: it is the main function of that runtime;
   one thread: it is the main function of a current-thread runtime.
@@ -132,4 +132,5 @@ const NOTES: &str = "\
   include only commands sent by clients.
 - Readers: the count includes the measured reader, and the others hold the key throughout. The looping readers each have
   their own manager and hold time, so that their holds keep overlapping.
+- 8 and 32 tasks: a proxy adds the delay that makes a `PING` take about 0.5 ms.
 - A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

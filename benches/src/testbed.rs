@@ -64,11 +64,28 @@ impl Group {
     /// Starts servers that the contenders reach through proxies, which delay each direction by `delay`.
     pub async fn with_delay(count: usize, delay: Duration) -> Outcome<Self> {
         let mut group = Self::start(count)?;
-        let proxy = |server: &Server| DelayProxy::start(server.address(), delay);
-        group.proxies = group.servers.iter().map(proxy).collect::<Result<_, _>>()?;
-        group.urls = group.proxies.iter().map(DelayProxy::url).collect();
+        group.set_delay(delay)?;
         group.connect().await?;
         Ok(group)
+    }
+
+    /// Starts one server behind a proxy, whose delay is adjusted until a `PING` takes about `round_trip`. The proxy's
+    /// threads and timers add some hundred microseconds, depending on the machine.
+    pub async fn with_round_trip(round_trip: Duration) -> Outcome<Self> {
+        let mut delay = round_trip / 4;
+        let mut group = Self::with_delay(1, delay).await?;
+        for _ in 0..CALIBRATION_STEPS {
+            delay = (delay + round_trip / 2).saturating_sub(group.ping(101).await? / 2);
+            group.set_delay(delay)?;
+        }
+        Ok(group)
+    }
+
+    fn set_delay(&mut self, delay: Duration) -> Outcome<()> {
+        let proxy = |server: &Server| DelayProxy::start(server.address(), delay);
+        self.proxies = self.servers.iter().map(proxy).collect::<Result<_, _>>()?;
+        self.urls = self.proxies.iter().map(DelayProxy::url).collect();
+        Ok(())
     }
 
     async fn connect(&mut self) -> Outcome<()> {
@@ -179,6 +196,7 @@ async fn locked_keys(connection: &mut MultiplexedConnection) -> Outcome<Vec<Stri
     }
 }
 
+const CALIBRATION_STEPS: usize = 3;
 /// Maximum wait for background releases.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `settle` polls without sleeping. Background releases normally finish within this time.

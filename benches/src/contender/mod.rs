@@ -24,6 +24,8 @@ pub enum Kind {
     RedlatchDrop,
     RedlatchUnfenced,
     Rslock,
+    /// rslock as its own constructor connects it, which leaves Nagle's algorithm on.
+    RslockNagle,
     AsyncRedisLock,
 }
 
@@ -50,6 +52,7 @@ impl Kind {
             Self::RedlatchDrop => "redlatch (drop)",
             Self::RedlatchUnfenced => "redlatch (unfenced)",
             Self::Rslock => "rslock",
+            Self::RslockNagle => "rslock (Nagle)",
             Self::AsyncRedisLock => "async-redis-lock",
         }
     }
@@ -57,9 +60,11 @@ impl Kind {
     /// Whether this contender sends `command` directly rather than from a script.
     pub fn sends(self, command: &str) -> bool {
         match self {
-            Self::Bare | Self::BareAgain | Self::Rslock | Self::RedlatchUnfenced => {
-                command == "set"
-            }
+            Self::Bare
+            | Self::BareAgain
+            | Self::Rslock
+            | Self::RslockNagle
+            | Self::RedlatchUnfenced => command == "set",
             Self::Redlatch | Self::RedlatchBlocking | Self::RedlatchDrop | Self::AsyncRedisLock => {
                 false
             }
@@ -98,6 +103,7 @@ impl Locks {
             }
             Kind::RedlatchUnfenced => Self::Redlatch(redlatch(urls)?.unfenced().build()?),
             Kind::Rslock => Self::Rslock(rslock::LockManager::from_clients(clients(urls)?)),
+            Kind::RslockNagle => Self::Rslock(rslock::LockManager::new(urls.to_vec())),
             Kind::AsyncRedisLock => {
                 let client = clients(urls)?.pop().ok_or("no server")?;
                 let locker = async_redis_lock::Locker::from_client(client).await?;

@@ -33,12 +33,13 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 16] = [
+pub const SCENARIOS: [Scenario; 17] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
     scenario("blocking", 60, |testbed| Box::pin(one_task::blocking(testbed))),
     scenario("many-tasks", 120, |testbed| Box::pin(many_tasks::run(testbed))),
+    scenario("network-tasks", 120, |testbed| Box::pin(many_tasks::over_network(testbed))),
     scenario("quorum", 180, |testbed| Box::pin(one_task::quorum(testbed))),
     scenario("tls", 180, |testbed| Box::pin(one_task::tls(testbed))),
     scenario("hung", 120, |testbed| Box::pin(hung::run(testbed))),
