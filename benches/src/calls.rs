@@ -39,6 +39,11 @@ impl Calls {
         self.0.values().sum()
     }
 
+    /// Number of script calls.
+    pub fn scripts(&self) -> u64 {
+        self.0.iter().filter(|(name, _)| name.starts_with("eval")).map(|(_, calls)| calls).sum()
+    }
+
     /// Formats the calls per operation: first commands sent by clients, then, in brackets, calls made inside scripts.
     pub fn per(&self, operations: u64, kind: Kind) -> String {
         let each = |calls: u64| calls as f64 / operations.max(1) as f64;

@@ -133,4 +133,7 @@ const NOTES: &str = "\
 - Readers: the count includes the measured reader, and the others hold the key throughout. The looping readers each have
   their own manager and hold time, so that their holds keep overlapping.
 - 8 and 32 tasks: a proxy adds the delay that makes a `PING` take about 0.5 ms.
+- Permit waiters: each client has its own manager, and the distant one is behind a proxy that delays each direction by
+  1 ms. Its share is the last. A wait still pending at the end counts until then. Of 1,024 permits, either another
+  manager holds all but two throughout, or 1,280 tasks of the four clients hold them for 0.5 to 2 s each.
 - A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

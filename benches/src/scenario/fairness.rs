@@ -169,5 +169,5 @@ const KINDS: [Kind; 4] = [Kind::Redlatch, Kind::RedlatchDrop, Kind::Rslock, Kind
 const QUORUM_KINDS: [Kind; 3] = [Kind::Redlatch, Kind::RedlatchDrop, Kind::Rslock];
 const CLIENTS: usize = 4;
 const ONE_WAY_DELAY: Duration = Duration::from_millis(1);
-const MIN_HOLD: Duration = Duration::from_millis(5);
-const HOLD_SPREAD_MICROS: u64 = 15_000;
+pub const MIN_HOLD: Duration = Duration::from_millis(5);
+pub const HOLD_SPREAD_MICROS: u64 = 15_000;

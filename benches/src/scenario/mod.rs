@@ -10,6 +10,7 @@ mod idle;
 mod laps;
 mod many_tasks;
 mod one_task;
+mod permit_waiters;
 mod permits;
 mod readers;
 mod renewed;
@@ -33,7 +34,7 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 17] = [
+pub const SCENARIOS: [Scenario; 18] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
@@ -50,6 +51,7 @@ pub const SCENARIOS: [Scenario; 17] = [
     scenario("renewed", 100, |testbed| Box::pin(renewed::run(testbed))),
     scenario("waiting", 60, |testbed| Box::pin(waiting::run(testbed))),
     scenario("permits", 60, |testbed| Box::pin(permits::run(testbed))),
+    scenario("permit-waiters", 120, |testbed| Box::pin(permit_waiters::run(testbed))),
     scenario("readers", 60, |testbed| Box::pin(readers::run(testbed))),
 ];
 
