@@ -12,6 +12,7 @@ mod many_tasks;
 mod one_task;
 mod permit_waiters;
 mod permits;
+mod queued_readers;
 mod readers;
 mod renewed;
 mod rotation;
@@ -34,7 +35,7 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 18] = [
+pub const SCENARIOS: [Scenario; 19] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
@@ -53,6 +54,7 @@ pub const SCENARIOS: [Scenario; 18] = [
     scenario("permits", 60, |testbed| Box::pin(permits::run(testbed))),
     scenario("permit-waiters", 120, |testbed| Box::pin(permit_waiters::run(testbed))),
     scenario("readers", 60, |testbed| Box::pin(readers::run(testbed))),
+    scenario("queued-readers", 120, |testbed| Box::pin(queued_readers::run(testbed))),
 ];
 
 const fn scenario(name: &'static str, seconds: u64, run: Run) -> Scenario {

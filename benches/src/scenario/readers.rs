@@ -181,7 +181,7 @@ async fn read_in_loop(manager: LockManager, number: u32) -> Outcome<()> {
     }
 }
 
-async fn connect(group: &Group) -> Outcome<LockManager> {
+pub async fn connect(group: &Group) -> Outcome<LockManager> {
     let contender = Contender::connect(Kind::Redlatch, &group.urls()).await?;
     Ok(contender.manager().ok_or("only redlatch has shared locks")?.clone())
 }
