@@ -121,7 +121,7 @@ const NOTES: &str = "\
   over all servers. Allocations are counted in a separate, untimed lap.
 - `bare`: `SET key token NX PX` and `EVALSHA` of a compare-and-delete on one shared multiplexed connection. On a quorum
   it sends to all nodes at once and continues at a majority. It waits by retrying without a delay. All contenders use
-  `TCP_NODELAY`.
+  `TCP_NODELAY`, except for `rslock (Nagle)`, which has the default socket options of rslock and redis-rs.
 - `bare (again)`: a second, identical client. The distance of its ratios from 1 shows the measurement noise.
 - spawned: the caller is a task on a multi-threaded runtime; `tokio::main`: it is the main function of that runtime;
   one thread: it is the main function of a current-thread runtime.
@@ -132,4 +132,10 @@ const NOTES: &str = "\
   include only commands sent by clients.
 - Readers: the count includes the measured reader, and the others hold the key throughout. The looping readers each have
   their own manager and hold time, so that their holds keep overlapping.
+- 8 and 32 tasks: a proxy adds the delay that makes a `PING` take about 0.5 ms.
+- Permit waiters: each client has its own manager, and the distant one is behind a proxy that delays each direction by
+  1 ms. Its share is the last. A wait still pending at the end counts until then. Of 1,024 permits, either another
+  manager holds all but two throughout, or 1,280 tasks of the four clients hold them for 0.5 to 2 s each.
+- Queued readers: they share a manager, and wait for 300 ms behind a writer. The time lasts from the start of its
+  release until the last reader holds the lock.
 - A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

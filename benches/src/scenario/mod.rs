@@ -10,7 +10,9 @@ mod idle;
 mod laps;
 mod many_tasks;
 mod one_task;
+mod permit_waiters;
 mod permits;
+mod queued_readers;
 mod readers;
 mod renewed;
 mod rotation;
@@ -33,12 +35,13 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 16] = [
+pub const SCENARIOS: [Scenario; 19] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
     scenario("blocking", 60, |testbed| Box::pin(one_task::blocking(testbed))),
     scenario("many-tasks", 120, |testbed| Box::pin(many_tasks::run(testbed))),
+    scenario("network-tasks", 120, |testbed| Box::pin(many_tasks::over_network(testbed))),
     scenario("quorum", 180, |testbed| Box::pin(one_task::quorum(testbed))),
     scenario("tls", 180, |testbed| Box::pin(one_task::tls(testbed))),
     scenario("hung", 120, |testbed| Box::pin(hung::run(testbed))),
@@ -49,7 +52,9 @@ pub const SCENARIOS: [Scenario; 16] = [
     scenario("renewed", 100, |testbed| Box::pin(renewed::run(testbed))),
     scenario("waiting", 60, |testbed| Box::pin(waiting::run(testbed))),
     scenario("permits", 60, |testbed| Box::pin(permits::run(testbed))),
+    scenario("permit-waiters", 120, |testbed| Box::pin(permit_waiters::run(testbed))),
     scenario("readers", 60, |testbed| Box::pin(readers::run(testbed))),
+    scenario("queued-readers", 120, |testbed| Box::pin(queued_readers::run(testbed))),
 ];
 
 const fn scenario(name: &'static str, seconds: u64, run: Run) -> Scenario {
