@@ -415,7 +415,7 @@ impl Acquire {
         // Ignore reconnects up to now: the attempt has already tried any node that reconnected while it ran.
         let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
         loop {
-            let turn_due = self.policy.turn_request_due(sleep, &self.env(None));
+            let turn_due = self.policy.turn_request_due(sleep, &self.env(None), random::unit());
             let until = turn_due.unwrap_or(sleep.until);
             if !self.wait_for_signal(queue_guard, seen, Sleep { until, ..sleep }).await {
                 return Err(self.wait_timeout_error());

@@ -39,7 +39,7 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 ///   is then made shortly before that.
 ///
 /// A waiter that receives release notices keeps its place in [the order](crate::guide::using#fairness) during a delay,
-/// with an attempt after 100 ms and then about every 2 seconds. These attempts are not retries.
+/// with an attempt after 100 ms, a few after a lost race, and one about every 2 seconds. These attempts are not retries.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,

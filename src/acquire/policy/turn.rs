@@ -3,14 +3,16 @@
 //! A request yields to the turn at first, and requests it once it has waited for [`MIN_WAIT`]. Until then, a busy
 //! process can lock a key again at once, which keeps the throughput of a hot key high.
 //!
-//! A waiter that receives notices therefore makes an attempt after [`MIN_WAIT`], and then at every fallback poll, which
-//! renews its turn. With a limited retry policy, these attempts do not count as retries.
+//! A waiter that receives notices makes an attempt after [`MIN_WAIT`], in the back-off after a race, and at every
+//! fallback poll, which renews its turn. With a limited retry policy, these attempts do not count as retries.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, Sleep, WaitPolicy};
+use super::{
+    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, Sleep, WaitPolicy,
+};
 use crate::{acquire::attempt::Fanout, claim::command::Precedence};
 
 /// How long a request waits before it requests the turn.
@@ -75,14 +77,27 @@ impl WaitPolicy {
         }
     }
 
-    /// When to interrupt `sleep` to request the turn, if it is the delay of a limited retry policy.
-    pub(in crate::acquire) fn turn_request_due(&self, sleep: Sleep, env: &Env) -> Option<Instant> {
+    /// When to interrupt `sleep` to request the turn, if it is the delay of a limited retry policy. `random` is in
+    /// `[0, 1)`.
+    pub(in crate::acquire) fn turn_request_due(
+        &mut self,
+        sleep: Sleep,
+        env: &Env,
+        random: f64,
+    ) -> Option<Instant> {
+        if self.turn.since.is_none() || !self.turn.is_available || !sleep.is_limited_delay() {
+            return None;
+        }
         let first_due = self.limits.started + MIN_WAIT;
-        // The subscription may still become active before the first request is due.
-        let is_first = !self.turn.is_requested && (env.is_subscribed || env.now < first_due);
-        let due = if is_first { first_due } else { env.now + FALLBACK_POLL_INTERVAL };
-        let takes_turn = self.turn.since.is_some() && self.turn.is_available;
-        (takes_turn && sleep.is_limited_delay() && due < sleep.until).then_some(due)
+        let due = match self.contention {
+            // The subscription may still become active before the first request is due.
+            _ if !self.turn.is_requested && (env.is_subscribed || env.now < first_due) => first_due,
+            // A retry after the first notice may have reached some nodes before the release did. Its grants have
+            // deleted the turn on the others, and no further notice may follow.
+            Contention::Backoff(window) => env.now + self.back_off(window, Duration::ZERO, random),
+            Contention::Idle | Contention::Exhausted => env.now + FALLBACK_POLL_INTERVAL,
+        };
+        (due < sleep.until).then_some(due)
     }
 
     /// Plans the attempt for [`turn_request_due`](Self::turn_request_due). Returns `None` if there are no notices: the
