@@ -65,8 +65,8 @@ impl Claim {
         lock(&self.state).begin_healing()
     }
 
-    /// Whether the lock is valid, and a node that replies has no vote for it.
-    pub(crate) fn needs_healing(&self) -> bool {
+    #[cfg(test)]
+    pub(super) fn needs_healing(&self) -> bool {
         lock(&self.state).needs_healing()
     }
 
@@ -100,6 +100,7 @@ impl ClaimState {
         must_start
     }
 
+    /// Whether the lock is valid, and a node that replies has no vote for it.
     fn needs_healing(&mut self) -> bool {
         self.node_states.iter().any(NodeState::needs_healing) && self.is_active(clock::now())
     }

@@ -17,7 +17,7 @@ use crate::error::NodeError;
 
 /// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
-/// A lock that blocks a node this many times in a row is no passing attempt, so healing stops polling that node.
+/// A lock that blocks a node this many times in a row is not a short-lived attempt, so healing stops polling that node.
 const MAX_REPEATED_REFUSALS: u8 = 8;
 
 #[derive(Debug, Default)]

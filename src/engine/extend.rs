@@ -62,7 +62,7 @@ pub(crate) async fn extend_once(
     let sent_at = clock::now();
     let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
     quorum.wait_for(claim, Condition::RoundDecided { round }, None).await;
-    if claim.needs_healing() {
+    if claim.read(|state| state.non_vote_count(round)) > 0 {
         // Not left to the task, because this extend may need the node for its majority, and the guard may end soon.
         Box::pin(heal_after(quorum, claim, round)).await;
     }

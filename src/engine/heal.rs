@@ -26,7 +26,7 @@ const MAX_PASSES: u32 = 8;
 pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
     let task = HealTask { quorum: quorum.clone(), claim: claim.clone(), has_ended: false };
     // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other
-    // locks it is the other way round.
+    // locks, the background task's runtime may be the idle one.
     let task_runtime =
         background.task_runtime().filter(|_| claim.renewal_mode() == RenewalMode::On);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
