@@ -75,7 +75,7 @@ pub enum Error {
     RetriesExhausted {
         /// The lock's key.
         key: String,
-        /// The number of attempts made, including the first.
+        /// The number of attempts made: the first one and the retries.
         attempts: u32,
         /// Why the last attempt failed.
         source: Box<Self>,

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};
 
 use self::{
-    any::{AnyOf, AttemptParams},
+    any::{AnyOf, AttemptParams, ScanOptions},
     attempt::{AttemptError, Fanout, LockSpec, attempt},
     no_wait::attempt_retrying_splits,
     policy::{
@@ -192,7 +192,7 @@ impl Acquire {
                 Step::Acquired(claim_guard) => break claim_guard,
                 Step::Retry(sleep) => sleep,
             };
-            queue_guard.end_admission();
+            queue_guard.end_admission(self.policy.is_turn_available());
             let acquired = if may_skip_queue && !queue_guard.is_ready(Event::Head) {
                 Box::pin(self.sleep_behind_head(&queue_guard, seen, sleep, &mut turns)).await?
             } else {
@@ -246,8 +246,13 @@ impl Acquire {
         let started = Instant::now();
         let Plan { fanout, precedence, deadline } = plan;
         self.spec.precedence = precedence;
+        let scan = ScanOptions {
+            is_polling: self.group.is_some() && !self.is_subscribed(),
+            skips_ttls: self.ttl_read_due(started).is_some(),
+        };
         let Self { engine, spec, group, .. } = self;
-        let mut params = AttemptParams { attempt_number: number, fanout, deadline, queue_guard };
+        let mut params =
+            AttemptParams { attempt_number: number, fanout, deadline, queue_guard, scan };
         let outcome = if self.policy.limits.allows_waiting() {
             attempt_key_or_group(engine, spec, group.as_ref(), params, turns).await
         } else {
@@ -301,7 +306,14 @@ impl Acquire {
                 self.keys().iter().all(|key| self.engine.registry.is_held_locally(key));
         }
         self.last_error = Some(error.into());
-        Ok(self.policy.next_sleep(&failed_attempt, &env, &mut random::unit))
+        let sleep = self.policy.next_sleep(&failed_attempt, &env, &mut random::unit);
+        let until = self.ttl_read_due(started).map_or(sleep.until, |due| due.min(sleep.until));
+        Ok(Sleep { until, ..sleep })
+    }
+
+    /// When to read the TTLs of a group, if an attempt that begins at `started` leaves them out.
+    fn ttl_read_due(&self, started: Instant) -> Option<Instant> {
+        self.group.as_ref()?.ttl_read_due(&self.policy.limits).filter(|due| started < *due)
     }
 
     /// Builds the error that ends the request. `error` is the error of the last attempt.
@@ -413,18 +425,24 @@ impl Acquire {
         turns: &mut RequestedTurns,
     ) -> Result<Option<ClaimGuard>> {
         // Ignore reconnects up to now: the attempt has already tried any node that reconnected while it ran.
-        let seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
+        let mut seen = seen.mark_seen(Signal::Reconnected, queue_guard.signal_counts());
         loop {
-            let turn_due = self.policy.turn_request_due(sleep, &self.env(None), random::unit());
-            let until = turn_due.unwrap_or(sleep.until);
-            if !self.wait_for_signal(queue_guard, seen, Sleep { until, ..sleep }).await {
+            let env = self.env(None);
+            let part =
+                self.policy.sleep_until_turn_request(sleep, &env, random::unit()).unwrap_or(sleep);
+            if !self.wait_for_signal(queue_guard, seen, part).await {
                 return Err(self.wait_timeout_error());
             }
             self.check_outage_deadline()?;
-            let signal = Event::Signal { seen_counts: seen, wake_on: sleep.wake_on };
-            if turn_due.is_none_or(|due| Instant::now() < due) || queue_guard.is_ready(signal) {
+            let now = Instant::now();
+            let has_ended = |Sleep { until, wake_on }| {
+                now >= until || queue_guard.is_ready(Event::Signal { seen_counts: seen, wake_on })
+            };
+            // If neither has ended, an outage has cut the sleep short, so that a last retry can be made.
+            if has_ended(sleep) || !has_ended(part) {
                 return Ok(None);
             }
+            seen = seen.mark_seen(Signal::Resync, queue_guard.signal_counts());
             if let Some(claim_guard) = Box::pin(self.request_turn(queue_guard, turns)).await {
                 return Ok(Some(claim_guard));
             }
@@ -439,13 +457,16 @@ impl Acquire {
     ) -> Option<ClaimGuard> {
         let env = self.env(self.outage().as_ref());
         let Plan { fanout, precedence, deadline } = self.policy.plan_turn_request(&env)?;
-        self.spec.precedence = precedence;
+        let spec = LockSpec { precedence, records_outage: false, ..self.spec.clone() };
         let attempt_number = self.policy.failed_attempts;
-        let params =
-            AttemptParams { attempt_number, fanout, deadline, queue_guard: Some(queue_guard) };
-        attempt_key_or_group(&self.engine, &self.spec, self.group.as_ref(), params, turns)
-            .await
-            .ok()
+        let params = AttemptParams {
+            attempt_number,
+            fanout,
+            deadline,
+            queue_guard: Some(queue_guard),
+            scan: ScanOptions::default(),
+        };
+        attempt_key_or_group(&self.engine, &spec, self.group.as_ref(), params, turns).await.ok()
     }
 
     /// Waits for the end of `sleep` or one of its signals. Returns `false` if the wait deadline comes first.

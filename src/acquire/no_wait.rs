@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::Instrument;
 
 use super::{
-    any::{AnyOf, AttemptParams},
+    any::{AnyOf, AttemptParams, ScanOptions},
     attempt::{AttemptError, Fanout, LockSpec, attempt},
     attempt_key_or_group, attempt_span, record_result,
     turns::RequestedTurns,
@@ -47,7 +47,13 @@ pub(crate) async fn try_acquire(
     fanout: Fanout,
 ) -> Result<ClaimGuard> {
     let mut metrics = AcquireMetrics::start(spec.label);
-    let mut params = AttemptParams { attempt_number: 1, fanout, deadline: None, queue_guard: None };
+    let mut params = AttemptParams {
+        attempt_number: 1,
+        fanout,
+        deadline: None,
+        queue_guard: None,
+        scan: ScanOptions::default(),
+    };
     let outcome = attempt_retrying_splits(engine, &mut spec, group, &mut params).await;
     metrics.failed_attempts = params.attempt_number - u32::from(outcome.is_ok());
     let result = outcome.map_err(|failure| failure.error);

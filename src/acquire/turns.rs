@@ -1,7 +1,7 @@
 //! The keys on which one request has requested the turn (`protocol/lua/turn.lua`).
 //!
-//! A request for one key has at most one entry. A request for any key of a group has up to [`MAX_TURNS`], so that its
-//! cost does not depend on the size of the group, and so that it keeps few free locks from other requests.
+//! A request for one key has at most one entry. A request for any key of a group has up to [`MAX_TURNS`], however large
+//! the group is, so that it sends few commands for them and reserves few free locks.
 //!
 //! A turn on a key that is held for long is useless, but a request cannot know how long a hold will last. So an entry
 //! can be replaced once it is half as old as the request. The entries thus last longer and longer, until one outlasts
@@ -112,15 +112,21 @@ impl RequestedTurns {
             let last_requested_at = self.entries[index].last_requested_at;
             return changed_at > Some(last_requested_at) || now >= last_requested_at + REFRESH_AGE;
         }
-        let has_room = self.entries.len() < MAX_TURNS || self.replaceable(now).is_some();
-        has_room && self.entries.last().is_none_or(|newest| changed_at > Some(newest.added_at))
+        let is_full = self.entries.len() == MAX_TURNS;
+        let has_changed =
+            self.entries.last().is_some_and(|newest| changed_at > Some(newest.added_at));
+        if is_full {
+            has_changed && self.replaceable(now).is_some()
+        } else {
+            has_changed || self.keys_with_turn().next().is_none()
+        }
     }
 
     fn position(&self, key: &Key) -> Option<usize> {
         self.entries.iter().position(|entry| entry.key.name == key.name)
     }
 
-    /// The entry that may make room for another.
+    /// The entry that can be replaced.
     fn replaceable(&self, now: Instant) -> Option<usize> {
         let max_age = now.saturating_duration_since(self.started) / 2;
         let without_turn = self.entries.iter().position(|entry| !entry.has_turn);

@@ -73,6 +73,7 @@ fn build_spec(
             is_run_once: false,
             must_identify_split: false,
             is_buffered: false,
+            records_outage: true,
             skipped_nodes: NodeSet::default(),
             // For a single attempt. A reader lets a waiting writer go first even then.
             precedence: if options.is_shared { Precedence::Yield } else { Precedence::Ignore },

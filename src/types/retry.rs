@@ -6,7 +6,7 @@ use crate::rt::random;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
-/// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and the maximum number of attempts.
+/// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and the maximum number of retries.
 ///
 /// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still waits for
 /// 1 ms. Retry number `n` is the `n`-th attempt after the first.
@@ -34,6 +34,7 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 ///
 /// - The lock is released, or the holder's TTL ends. A holder that keeps renewing a short TTL therefore makes the
 ///   waiter use up its retries sooner than the delays suggest.
+/// - For a reader: an earlier reader of the same manager gets the lock.
 /// - A node reconnects during an outage.
 /// - The [outage timeout](crate::LockManagerBuilder::outage_patience) would end the request during the delay. The retry
 ///   is then made shortly before that.

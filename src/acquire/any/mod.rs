@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use self::search::SlotSearch;
 use super::{
     attempt::{AttemptError, Fanout, Hints, LockSpec},
+    policy::Limits,
     turns::RequestedTurns,
 };
 use crate::{
@@ -25,6 +26,10 @@ use crate::{
     error::Error,
     types::key::Key,
 };
+
+/// In a larger group, a waiter reads the TTLs of the held locks only after [`TTL_READ_DELAY`].
+const MAX_KEYS_FOR_EARLY_TTL_READ: usize = 16;
+const TTL_READ_DELAY: Duration = Duration::from_millis(500);
 
 /// The sorted keys of a group. Each is an independent lock, and acquiring any one of them satisfies the request.
 #[derive(Clone, Debug)]
@@ -40,6 +45,16 @@ pub(crate) struct AttemptParams<'a> {
     pub(crate) deadline: Option<Instant>,
     /// The caller's entry in the wait queue, if it is queued.
     pub(crate) queue_guard: Option<&'a QueueGuard>,
+    pub(crate) scan: ScanOptions,
+}
+
+/// What a search may leave unread. By default it reads everything.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ScanOptions {
+    /// Whether the caller receives no release notices, and so polls at short intervals while it has a turn.
+    pub(super) is_polling: bool,
+    /// Whether to skip the TTLs of the held locks; see [`AnyOf::ttl_read_due`].
+    pub(super) skips_ttls: bool,
 }
 
 impl AnyOf {
@@ -54,6 +69,17 @@ impl AnyOf {
     /// The key of this group that `error` refers to.
     pub(super) fn key_for_error(&self, error: &Error) -> Option<&Arc<Key>> {
         self.0.iter().find(|key| error.key() == Some(&*key.name))
+    }
+
+    /// When a request with these `limits` begins to read the TTLs of the held locks, or `None` if it does so at once.
+    ///
+    /// That takes one command for each lock, and is only needed to wake up when one expires. Most waits end earlier, with
+    /// a release. A request that may fail soon reads them anyway, because its error names the lock that expires first.
+    pub(super) fn ttl_read_due(&self, limits: &Limits) -> Option<Instant> {
+        let may_fail_soon = limits.retry.is_limited()
+            || limits.wait_timeout.is_some_and(|timeout| timeout < 2 * TTL_READ_DELAY);
+        (self.0.len() > MAX_KEYS_FOR_EARLY_TTL_READ && !may_fail_soon)
+            .then(|| limits.started + TTL_READ_DELAY)
     }
 
     /// Acquires one of the free locks. If there is none, returns the error for the lock that expires first.

@@ -20,8 +20,14 @@ pub(super) fn keys(engine: &Engine, names: &[&str]) -> Vec<Arc<Key>> {
     names.iter().map(key).collect()
 }
 
-pub(super) const fn params(fanout: Fanout) -> AttemptParams<'static> {
-    AttemptParams { attempt_number: 1, fanout, deadline: None, queue_guard: None }
+pub(super) fn params(fanout: Fanout) -> AttemptParams<'static> {
+    AttemptParams {
+        attempt_number: 1,
+        fanout,
+        deadline: None,
+        queue_guard: None,
+        scan: ScanOptions::default(),
+    }
 }
 
 #[tokio::test]

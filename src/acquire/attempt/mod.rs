@@ -62,7 +62,9 @@ pub(crate) async fn attempt(
     }
     let available = &QuorumHealth::Available;
     let health = outcome.as_ref().map_or_else(|failure| &failure.health, |_| available);
-    engine.queues.record_health(&spec.key, started, health);
+    if spec.records_outage || !health.is_outage() {
+        engine.queues.record_health(&spec.key, started, health);
+    }
     outcome
 }
 
@@ -387,6 +389,8 @@ pub(crate) struct LockSpec {
     pub(crate) must_identify_split: bool,
     /// Whether the acquire is only buffered, so that the caller must call [`Quorum::flush`].
     pub(crate) is_buffered: bool,
+    /// Whether a failure to reach a majority starts the time for which waiters tolerate an outage.
+    pub(crate) records_outage: bool,
     /// The nodes that the next attempt leaves out, because they failed in the previous one.
     pub(crate) skipped_nodes: NodeSet,
     /// How the next attempt stands to the waiter that has the turn.

@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, Sleep, WaitPolicy,
+    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, SLEEP_ENDS_ON, Sleep,
+    WaitPolicy,
 };
 use crate::{acquire::attempt::Fanout, claim::command::Precedence};
 
@@ -43,8 +44,8 @@ impl TurnState {
 
     pub(super) fn record(&mut self, failure: &FailedAttempt) {
         self.is_requested |= matches!(failure.precedence, Precedence::Request { .. });
-        self.is_available =
-            matches!(failure.cause, Cause::Held { .. }) && !failure.hints.has_foreign_holder;
+        self.is_available = matches!(failure.cause, Cause::Held { .. })
+            && (!failure.hints.has_foreign_holder || failure.hints.has_turn);
         self.taken_at = failure.hints.has_turn.then(|| self.taken_at.unwrap_or(failure.started));
     }
 }
@@ -60,6 +61,11 @@ impl Plan {
 }
 
 impl WaitPolicy {
+    /// Whether the last attempt was refused by a holder that takes part in the order, or by a turn.
+    pub(in crate::acquire) const fn is_turn_available(&self) -> bool {
+        self.turn.is_available
+    }
+
     /// How the next attempt stands to the waiter that has the turn.
     pub(super) fn precedence(&self, env: &Env) -> Precedence {
         let Some(since) = self.turn.since else { return Precedence::Ignore };
@@ -77,30 +83,31 @@ impl WaitPolicy {
         }
     }
 
-    /// When to interrupt `sleep` to request the turn, if it is the delay of a limited retry policy. `random` is in
-    /// `[0, 1)`.
-    pub(in crate::acquire) fn turn_request_due(
+    /// The part of `sleep` before the next attempt that only requests the turn. `None` unless `sleep` is the delay of a
+    /// limited retry policy behind a holder. `random` is in `[0, 1)`.
+    pub(in crate::acquire) fn sleep_until_turn_request(
         &mut self,
         sleep: Sleep,
         env: &Env,
         random: f64,
-    ) -> Option<Instant> {
+    ) -> Option<Sleep> {
         if self.turn.since.is_none() || !self.turn.is_available || !sleep.is_limited_delay() {
             return None;
         }
         let first_due = self.limits.started + MIN_WAIT;
-        let due = match self.contention {
-            // The subscription may still become active before the first request is due.
-            _ if !self.turn.is_requested && (env.is_subscribed || env.now < first_due) => first_due,
+        if env.now < first_due || env.is_subscribed && !self.turn.is_requested {
+            return Some(Sleep { until: first_due.min(sleep.until), ..sleep });
+        }
+        let delay = match self.contention {
             // A retry after the first notice may have reached some nodes before the release did. Its grants have
-            // deleted the turn on the others, and no further notice may follow.
-            Contention::Backoff(window) => env.now + self.back_off(window, Duration::ZERO, random),
-            Contention::Idle | Contention::Exhausted => env.now + FALLBACK_POLL_INTERVAL,
+            // deleted the turn on those, and no further notice may follow.
+            Contention::Backoff(window) => self.back_off(window, Duration::ZERO, random),
+            Contention::Idle | Contention::Exhausted => FALLBACK_POLL_INTERVAL,
         };
-        (due < sleep.until).then_some(due)
+        Some(Sleep { until: sleep.until.min(env.now + delay), wake_on: SLEEP_ENDS_ON })
     }
 
-    /// Plans the attempt for [`turn_request_due`](Self::turn_request_due). Returns `None` if there are no notices: the
+    /// Plans an attempt that only requests the turn. Returns `None` if there are no notices: the
     /// waiter would then sleep through its turn.
     pub(in crate::acquire) fn plan_turn_request(&mut self, env: &Env) -> Option<Plan> {
         let since = self.turn.since.filter(|_| env.is_subscribed)?;

@@ -40,6 +40,7 @@ pub(super) fn spec(key: &Arc<Key>) -> LockSpec {
         is_run_once: false,
         must_identify_split: false,
         is_buffered: false,
+        records_outage: true,
         skipped_nodes: NodeSet::default(),
         precedence: Precedence::Ignore,
         renewal: None,

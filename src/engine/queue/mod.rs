@@ -18,6 +18,7 @@ use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     future::poll_fn,
     hash::{DefaultHasher, Hash, Hasher},
+    mem,
     sync::{Arc, Mutex},
     task::{Poll, Waker},
 };
@@ -66,6 +67,8 @@ struct WaitQueue {
     recent_releases: RecentReleases,
     /// The cached state of a group's locks. `None` in the queue for a single key.
     slots: Option<Arc<Slots>>,
+    /// How many readers a head may admit, if that is limited. See [`QueueGuard::end_admission`].
+    admission_limit: Option<usize>,
     /// The last waiter that acquired the lock while it was the head of this queue.
     holder: Option<LocalHolder>,
     /// The outage observed for this queue's keys. Only a round for one of those keys clears it, because in a cluster
@@ -377,7 +380,12 @@ impl WaitQueue {
         // This ends the delay of a limited retry policy, even if the lock became free without a notice.
         self.signal_counts.record(Signal::MaybeFree);
         self.holder = None;
-        for reader in self.waiters.iter_mut().skip(1).take_while(|waiter| waiter.is_reader) {
+        let limit = self.admission_limit.unwrap_or(usize::MAX);
+        self.admission_limit =
+            self.admission_limit.map(|limit| limit.saturating_mul(2).saturating_add(1));
+        for reader in
+            self.waiters.iter_mut().skip(1).take(limit).take_while(|waiter| waiter.is_reader)
+        {
             reader.is_admitted = true;
             reader.wake();
         }
@@ -460,11 +468,17 @@ impl QueueGuard {
     }
 
     /// Makes an admitted reader wait for the head again, after its attempt has failed.
-    pub(crate) fn end_admission(&self) {
+    ///
+    /// If the cause was neither a writer nor a turn, the list of readers may be full. The batches then start small and
+    /// double, or each reader that leaves would make all waiting ones try again.
+    pub(crate) fn end_admission(&self, is_behind_writer: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
             && let Some(position) = queue.position(self.waiter_id)
         {
-            queue.waiters[position].is_admitted = false;
+            let was_admitted = mem::take(&mut queue.waiters[position].is_admitted);
+            if was_admitted && !is_behind_writer {
+                queue.admission_limit = Some(0);
+            }
         }
     }
 

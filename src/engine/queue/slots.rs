@@ -3,7 +3,10 @@
 //! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
 //! reads the state of many of the locks from the nodes. A *notice* is the pub/sub message that announces a release.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -32,6 +35,7 @@ struct SlotTable {
     /// For each lock, when a notice or a scan last showed that it had changed hands.
     changed_at: Vec<Option<Instant>>,
     scan_count: u64,
+    last_scan_at: Option<Instant>,
 }
 
 /// The last known state of one lock.
@@ -50,7 +54,13 @@ impl Slots {
         let slots = vec![Slot::Unknown; keys.len()];
         let recent_releases = vec![RecentReleases::default(); keys.len()];
         let changed_at = vec![None; keys.len()];
-        let state = Mutex::new(SlotTable { slots, recent_releases, changed_at, scan_count: 0 });
+        let state = Mutex::new(SlotTable {
+            slots,
+            recent_releases,
+            changed_at,
+            scan_count: 0,
+            last_scan_at: None,
+        });
         Arc::new(Self { names: keys.iter().map(|key| key.name.clone()).collect(), state })
     }
 
@@ -146,10 +156,15 @@ impl Slots {
         lock(&self.state).scan_count
     }
 
+    pub(crate) fn last_scan_age(&self) -> Option<Duration> {
+        lock(&self.state).last_scan_at.map(|started| started.elapsed())
+    }
+
     /// Starts a scan. Free slots become unknown, because they may have been taken since they were cached.
     pub(crate) fn begin_scan(&self) {
         let mut state = lock(&self.state);
         state.scan_count += 1;
+        state.last_scan_at = Some(Instant::now());
         for slot in state.slots.iter_mut().filter(|slot| **slot == Slot::Free) {
             *slot = Slot::Unknown;
         }

@@ -365,3 +365,20 @@ fn close_completes_every_wait() {
     queues.close();
     assert!(waits.iter_mut().all(|wait| wait.now_or_never().is_some()));
 }
+
+#[test]
+fn admission_starts_small_after_list_of_readers_was_full() {
+    let (queues, reader) = (
+        Arc::<Queues>::default(),
+        [Arc::new(Key::new("", "k".into(), FencingConfig::default()).unwrap().into_shared())],
+    );
+    let mut waiters: VecDeque<_> = (0..20).map(|_| enqueue(&queues, &reader)).collect();
+    let mut enter_and_refuse_batch = |is_behind_writer| {
+        waiters.pop_front().unwrap().leave_as_reader();
+        let ready_count = waiters.iter().filter(|waiter| waiter.is_ready(Event::Head)).count();
+        waiters.iter().for_each(|waiter| waiter.end_admission(is_behind_writer));
+        ready_count
+    };
+    let ready_counts = [true, false, true, true, true, true].map(&mut enter_and_refuse_batch);
+    assert_eq!(ready_counts, [19, 18, 1, 1, 3, 7]);
+}

@@ -7,7 +7,7 @@ use redlatch::{LockAnyRequest, LockManager, Node, Retry};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout};
+use crate::support::{Fixture, Server, eventually, millis, secs, with_frozen_clock, with_timeout};
 
 #[tokio::test(start_paused = true)]
 async fn queued_readers_enter_together_in_memory() {
@@ -29,7 +29,10 @@ async fn queued_readers_enter_together_in_memory() {
 
 #[tokio::test(start_paused = true)]
 async fn readers_that_enter_together_do_not_overtake_older_writer_in_memory() {
-    for is_same_manager in [false, true] {
+    let limited = Retry::jittered(secs(60), Duration::ZERO).max_retries(5);
+    for (is_same_manager, retry) in
+        [(false, Retry::default()), (true, Retry::default()), (false, limited)]
+    {
         let fixture = Fixture::in_memory(3);
         let holder = fixture.manager().lock("k").await.unwrap();
         let manager = fixture.manager();
@@ -37,12 +40,12 @@ async fn readers_that_enter_together_do_not_overtake_older_writer_in_memory() {
         let older = start_readers();
         sleep(millis(150)).await;
         let writer_manager = if is_same_manager { manager.clone() } else { fixture.manager() };
-        let writer = tokio::spawn(writer_manager.lock("k").acquire());
+        let writer = tokio::spawn(writer_manager.lock("k").retry(retry).acquire());
         sleep(millis(150)).await;
         drop(holder);
         let older = timeout(millis(10), join_all(older)).await.unwrap();
-        // Within the interval of its poll, the writer gets the turn that the first reader had.
-        sleep(secs(3)).await;
+        // In its back-off, the writer gets the turn that the first reader had.
+        sleep(millis(150)).await;
         let younger = start_readers();
         sleep(millis(150)).await;
         drop(older);
@@ -121,6 +124,41 @@ async fn permit_is_granted_beside_looping_workers_without_notices() {
 }
 
 #[tokio::test]
+async fn short_wait_for_permit_sends_no_more_commands_in_large_group() {
+    let fixture = Fixture::with_servers(1);
+    let (server, manager) = (&fixture.servers()[0], fixture.manager());
+    let keys = (0..1_024).map(|index| format!("k#{index}"));
+    let mut held = manager.lock_all(keys).try_acquire().await.unwrap().into_guards();
+    server.reset_calls();
+    with_frozen_clock(async {
+        let release = async {
+            // A waiter subscribes after its first search.
+            while server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k#0}:released"]).1 == 0 {
+                tokio::task::yield_now().await;
+            }
+            drop(held.pop());
+        };
+        let (permit, ()) = tokio::join!(manager.semaphore("k", 1_024).acquire(), release);
+        drop(permit.unwrap());
+    })
+    .await;
+    assert!(server.calls("pttl") < 10, "{}", server.calls("pttl"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_in_large_group_wakes_when_permit_expires_in_memory() {
+    for (ttl, limit) in [(millis(200), millis(510)), (secs(1), millis(1_010))] {
+        let fixture = Fixture::in_memory(1);
+        let keys = (1..100).map(|index| format!("k#{index}"));
+        let _held = fixture.manager().lock_all(keys).await.unwrap();
+        fixture.manager().lock("k#0").ttl(ttl).await.unwrap().forget();
+        drop(
+            timeout(limit, fixture.manager().semaphore("k", 100).acquire()).await.unwrap().unwrap(),
+        );
+    }
+}
+
+#[tokio::test]
 async fn waiter_for_permit_has_few_turns_and_gives_them_up() {
     let turn_count = |server: &Server| server.query::<Vec<String>>(&["KEYS", "*{next}*"]).len();
     for permits in [2, 1_024] {
@@ -174,4 +212,30 @@ async fn keeping_turn_neither_uses_nor_adds_retries_in_memory() {
     let error = fixture.manager().lock("k").retry(retry).await.unwrap_err();
     assert!(matches!(error, redlatch::Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
     assert!((secs(14)..secs(15)).contains(&started.elapsed()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_during_long_delay_does_not_end_request_in_memory() {
+    let (node, faults) = Node::in_memory_with_faults();
+    let manager = || LockManager::single(node.clone()).ttl(secs(600)).build().unwrap();
+    let guard = manager().lock("k").await.unwrap();
+    let retry = Retry::jittered(secs(60), Duration::ZERO).max_retries(1);
+    let waiter = tokio::spawn(manager().lock("k").retry(retry).acquire());
+    sleep(secs(1)).await;
+    faults.hang();
+    sleep(secs(20)).await;
+    faults.up();
+    drop(guard);
+    drop(waiter.await.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_of_chosen_owner_does_not_stop_renewal_of_turn_on_other_key_in_memory() {
+    let fixture = Fixture::in_memory(1);
+    let owner = redlatch::OwnerToken::new("me").unwrap();
+    let _long_hold = fixture.manager().lock("a").owner(owner).await.unwrap();
+    let shared = fixture.manager().lock_any(["b"]);
+    let _workers = start_looping_workers(1, secs(5), || shared.clone());
+    sleep(millis(5)).await;
+    drop(fixture.manager().lock_any(["a", "b"]).wait_timeout(secs(11)).await.unwrap());
 }

@@ -51,6 +51,9 @@ const MAX_ATTEMPTS: usize = 8;
 const MAX_UNKNOWN_ATTEMPTS: usize = 3;
 /// Number of keys that a scan reads first. The remaining keys are read only if none of these is free.
 const FIRST_SCAN_SIZE: usize = 128;
+/// A waiter that polls because it has a turn reads the whole group at most this often, which is the mean delay of the
+/// default retry policy. In between, it reads only the keys with its turns.
+const MIN_POLL_SCAN_INTERVAL: Duration = Duration::from_millis(150);
 /// If a lock's cached expiry is less than this far away, every scan fetches its TTL again. The holder may have extended
 /// the lock, and a waiter would otherwise wake up needlessly at the stale expiry of each of many locks.
 const EXPIRY_REFRESH_WINDOW: Duration = Duration::from_secs(2);
@@ -71,8 +74,8 @@ pub(super) struct SlotSearch<'a> {
     /// The `AlreadyHeld` error for the last lock that this search found held. Unlike `failures`, it survives a new
     /// scan. It is reported if the deadline cuts a later attempt short.
     last_held_error: Option<Error>,
-    /// The indices of the locks that this search skips, because an attempt failed for a reason other than a holder,
-    /// such as the turn of an older waiter.
+    /// The indices of the locks that this search skips, because an attempt yielded to an older waiter or failed for
+    /// another reason than a holder.
     unusable_indices: Vec<usize>,
     /// The value of [`Slots::scan_count`] when this search last attempted a lock. If the count is still the same, that
     /// attempt has failed and the cache has not been refreshed since.
@@ -185,7 +188,7 @@ impl<'a> SlotSearch<'a> {
         self.turns.keys_with_turn().filter_map(|key| self.slots.index(&key.name))
     }
 
-    /// A lock that is cached as free and that nobody else can take, because this request has the turn.
+    /// A lock that is cached as free and on which this request had the turn at its last attempt.
     fn free_slot_with_turn(&self) -> Option<Candidate> {
         let is_free = |index: &usize| self.slots.is(*index, &Slot::Free) && self.is_usable(*index);
         let index = self.indices_with_turn().find(is_free)?;
@@ -200,10 +203,7 @@ impl<'a> SlotSearch<'a> {
     /// The next held lock on which to request the turn. Those that changed hands most recently come first, because
     /// they are the most likely to do so again.
     fn next_turn_to_request(&self) -> Option<usize> {
-        // The nodes give no turn behind another library's lock.
-        if !matches!(self.spec.precedence, Precedence::Request { .. })
-            || self.failures.hints.has_foreign_holder
-        {
+        if !matches!(self.spec.precedence, Precedence::Request { .. }) {
             return None;
         }
         let now = Instant::now();
@@ -293,11 +293,7 @@ impl<'a> SlotSearch<'a> {
     /// random offset, then the rest if none of those is free. If no lock is free, returns what the scan found as the error.
     async fn scan(&mut self) -> Result<Candidate, ScanSummary> {
         self.failures.clear_contended();
-        self.slots.begin_scan();
-        let mut indices: Vec<usize> = (0..self.keys.len()).collect();
-        indices.rotate_left(random::index(self.keys.len()));
-        let with_turn: Vec<usize> = self.indices_with_turn().collect();
-        indices.sort_by_key(|index| !with_turn.contains(index));
+        let indices = self.begin_scan();
         let (first, others) = indices.split_at(FIRST_SCAN_SIZE.min(indices.len()));
         let mut summary = ScanSummary::default();
         for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
@@ -328,7 +324,8 @@ impl<'a> SlotSearch<'a> {
                             index,
                             value,
                             Instant::now() + EXPIRY_REFRESH_WINDOW,
-                        ) {
+                        ) && !self.params.scan.skips_ttls
+                        {
                             summary.ttls_to_fetch.push((index, node));
                         }
                     }
@@ -341,6 +338,20 @@ impl<'a> SlotSearch<'a> {
             }
         }
         Err(summary)
+    }
+
+    /// Returns the indices to scan, in order.
+    fn begin_scan(&self) -> Vec<usize> {
+        let with_turn: Vec<usize> = self.indices_with_turn().collect();
+        let is_recent = self.slots.last_scan_age().is_some_and(|age| age < MIN_POLL_SCAN_INTERVAL);
+        if self.params.scan.is_polling && is_recent && !with_turn.is_empty() {
+            return with_turn;
+        }
+        self.slots.begin_scan();
+        let mut indices: Vec<usize> = (0..self.keys.len()).collect();
+        indices.rotate_left(random::index(self.keys.len()));
+        indices.sort_by_key(|index| !with_turn.contains(index));
+        indices
     }
 
     /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and requests the turn on a
@@ -367,7 +378,9 @@ impl<'a> SlotSearch<'a> {
             self.failures.add(self.held_error(index, remaining, value.as_ref(), health));
         }
         for _ in 0..MAX_TURNS {
-            let Some(index) = self.next_turn_to_request() else { break };
+            // The nodes keep a turn only briefly once its lock is free.
+            let free = self.free_slot_with_turn().map(|candidate| candidate.index);
+            let Some(index) = free.or_else(|| self.next_turn_to_request()) else { break };
             if let Some(claim_guard) = self.try_slot(index).await? {
                 return Ok(claim_guard);
             }
