@@ -157,7 +157,7 @@ impl Plan {
         let plan = Self::without_readers(kind, rng);
         if let Kind::Progress(scenario) = kind {
             let plan = plan.for_progress(scenario, rng);
-            return if scenario.checks_waits() { plan.for_waiting(rng) } else { plan };
+            return if scenario.checks_waits() { plan.for_waiting(scenario, rng) } else { plan };
         }
         if !kind.has_readers(seed) {
             return plan;
@@ -184,9 +184,14 @@ impl Plan {
     }
 
     /// Adds single nodes, and restricts the plan to fenced locks, because unfenced ones have no turns.
-    fn for_waiting(self, rng: &SimRng) -> Self {
+    fn for_waiting(self, scenario: Scenario, rng: &SimRng) -> Self {
+        let nodes: &[usize] = match scenario {
+            // Hundreds of readers on several nodes take long to simulate.
+            Scenario::ManyReaders => &[1, 1, 1, 1, 1, 1, 1, 3, 3, 5],
+            _ => &[1, 1, 3, 5],
+        };
         Self {
-            nodes: *rng.pick(&[1, 1, 3, 5]),
+            nodes: *rng.pick(nodes),
             processes: *rng.pick(&[2, 3, 4, 4, 4, 4, 5]),
             unfenced: false,
             // Counters that differ add a round to each hand-over.

@@ -81,7 +81,7 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::Cleanup => cleanup::end_locks(sim).await,
         Scenario::ClosedLoop => waiting::request_in_loops(sim).await,
         Scenario::FixedRate => waiting::request_at_fixed_rate(sim).await,
-        Scenario::ManyReaders if sim.rng.chance(25) => waiting_readers::release_to_queue(sim).await,
+        Scenario::ManyReaders if sim.rng.chance(10) => waiting_readers::release_to_queue(sim).await,
         Scenario::ManyReaders => waiting_readers::write_periodically(sim).await,
         Scenario::LimitedRetries => waiting_readers::write_with_limited_retries(sim).await,
     }

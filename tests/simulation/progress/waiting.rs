@@ -30,6 +30,8 @@ use crate::{
 const MAX_WAIT_OF_FOUR: Duration = Duration::from_millis(500);
 /// The longest time for one message at which [`MAX_WAIT_OF_FOUR`] applies.
 const MAX_LATENCY_OF_FOUR: Duration = Duration::from_millis(6);
+/// More than one, because a worker's first request may find the lock free.
+const MIN_HOLDS_PER_WORKER: usize = 2;
 /// Longer than a schedule, so that only a release frees a key.
 const TTL: Duration = Duration::from_secs(900);
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,12 +54,14 @@ pub(super) async fn request_in_loops(sim: Arc<Sim>) {
     let limit = if is_four { MAX_WAIT_OF_FOUR } else { Duration::MAX };
     sim.trace.log("plan", format_args!("{workers} workers on each host"));
     let bound = waiting.max_wait(hosts.len() * workers, MAX_HOLD).min(limit);
-    // Long enough that a starved worker exceeds the bound.
-    let end = now() + bound * 5 / 4;
+    // All workers continue until each has been served often enough, so a starved one exceeds the bound.
+    let unserved = Cell::new(hosts.len() * workers);
     let work = async |host| {
-        let ending = Ending::draw(&sim);
-        while now() < end {
+        let (ending, mut holds) = (Ending::draw(&sim), 0);
+        while unserved.get() > 0 {
             waiting.take_briefly(host, bound, ending).await;
+            holds += 1;
+            unserved.set(unserved.get() - usize::from(holds == MIN_HOLDS_PER_WORKER));
         }
     };
     join_all(hosts.iter().cycle().take(hosts.len() * workers).map(work)).await;
