@@ -9,7 +9,13 @@
 //! 2. The locks are fenced, and the nodes' counters agree.
 //! 3. Requests that arrive at a fixed rate do so more slowly than the longest holds and hand-overs follow each other.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -55,13 +61,13 @@ pub(super) async fn request_in_loops(sim: Arc<Sim>) {
     sim.trace.log("plan", format_args!("{workers} workers on each host"));
     let bound = waiting.max_wait(hosts.len() * workers, MAX_HOLD).min(limit);
     // All workers continue until each has been served often enough, so a starved one exceeds the bound.
-    let unserved = Cell::new(hosts.len() * workers);
+    let unserved = AtomicUsize::new(hosts.len() * workers);
     let work = async |host| {
         let (ending, mut holds) = (Ending::draw(&sim), 0);
-        while unserved.get() > 0 {
+        while unserved.load(Ordering::Relaxed) > 0 {
             waiting.take_briefly(host, bound, ending).await;
             holds += 1;
-            unserved.set(unserved.get() - usize::from(holds == MIN_HOLDS_PER_WORKER));
+            unserved.fetch_sub(usize::from(holds == MIN_HOLDS_PER_WORKER), Ordering::Relaxed);
         }
     };
     join_all(hosts.iter().cycle().take(hosts.len() * workers).map(work)).await;
@@ -83,15 +89,15 @@ pub(super) async fn request_at_fixed_rate(sim: Arc<Sim>) {
     for _ in 0..capacity {
         guards.extend(waiting.take_free(blocker).await);
     }
-    let (unblocked_at, active) = (now() + interval * backlog, Cell::new(0));
+    let (unblocked_at, active) = (now() + interval * backlog, AtomicUsize::new(0));
     let arrive = async |number: u32| {
         sleep(interval * number).await;
         let blocked = unblocked_at.saturating_duration_since(now());
-        active.set(active.get() + 1);
-        let requests = active.get().min(backlog as usize + capacity);
+        active.fetch_add(1, Ordering::Relaxed);
+        let requests = active.load(Ordering::Relaxed).min(backlog as usize + capacity);
         let bound = blocked + waiting.max_wait(requests, MAX_HOLD);
         waiting.take_briefly(rng.pick(hosts), bound, Ending::draw(&sim)).await;
-        active.set(active.get() - 1);
+        active.fetch_sub(1, Ordering::Relaxed);
     };
     let block = waiting.hold(blocker, guards, interval * backlog, Ending::draw(&sim));
     tokio::join!(biased; block, join_all((0..4 * backlog).map(arrive)));

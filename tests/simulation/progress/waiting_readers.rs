@@ -2,7 +2,13 @@
 //!
 //! Readers that waited together enter together, so they count as one waiter in every bound, however many they are.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -30,7 +36,7 @@ pub(super) async fn release_to_queue(sim: Arc<Sim>) {
     let guards = waiting.take_free(writer).await;
     // Some readers have waited for long enough to request the turn, and in some schedules none has.
     let (count, hold) = (rng.range(200..301), rng.millis(60..400));
-    let (released_at, entered) = (now() + hold, Cell::new(0));
+    let (released_at, entered) = (now() + hold, AtomicUsize::new(0));
     let bound = MAX_ROUND_TRIPS_TO_ENTER * 2 * waiting.latency;
     sim.trace.log("plan", format_args!("{count} readers queue behind a hold of {hold:?}"));
     let read = async |_| {
@@ -40,7 +46,7 @@ pub(super) async fn release_to_queue(sim: Arc<Sim>) {
         let result = host.process.run(waiting.request.acquire(host, Wait::Forever)).await;
         sim.oracle.check(result.is_ok(), || format!("a queued reader failed: {result:?}"));
         sim.oracle.check(now() >= released_at, || "a reader entered during the write".into());
-        entered.set(entered.get() + 1);
+        entered.fetch_add(1, Ordering::Relaxed);
         (host, result)
     };
     let (_, results) = tokio::join!(
@@ -49,7 +55,10 @@ pub(super) async fn release_to_queue(sim: Arc<Sim>) {
         timeout(hold + bound, join_all((0..count).map(read))),
     );
     sim.oracle.check(results.is_ok(), || {
-        format!("only {} of {count} queued readers entered within {bound:?}", entered.get())
+        format!(
+            "only {} of {count} queued readers entered within {bound:?}",
+            entered.load(Ordering::Relaxed)
+        )
     });
     for (host, guards) in results.into_iter().flatten() {
         host.process.enter(|| drop(guards));
