@@ -22,7 +22,7 @@ use crate::{
     protocol::{
         TurnKey,
         decode::{decode, is_publish_denied},
-        error::Failure,
+        error::{Failure, TurnKeyError},
     },
     rt::{clock, lock},
     targets,
@@ -128,6 +128,9 @@ impl Connection {
                 Ok(()) => return,
                 Err(unsent_cmd) => claim_cmd = unsent_cmd,
             }
+            if self.may_have_run_before(form.1) {
+                return self.fail_unsent_repeat(claim_cmd, deferred);
+            }
             // `resend` refuses only a withdrawn claim. The first try was rejected, so the command had no effect.
             outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
@@ -139,8 +142,8 @@ impl Connection {
                 "no ACL permission to publish release notices"
             );
         }
-        if claim_cmd.turn_key == TurnKey::Denied && reply.is_ok() {
-            self.on_turn_key_denied();
+        if let (TurnKey::Rejected(cause), Ok(_)) = (claim_cmd.turn_key, reply) {
+            self.on_turn_key_rejected(cause);
         }
         if claim_cmd.is_undo {
             if reply.is_err() {
@@ -167,16 +170,40 @@ impl Connection {
         deferred.claims.push((claim_cmd.claim, wakeups));
     }
 
-    /// Records that a command succeeded without the turn key, after it was denied with that key.
-    fn on_turn_key_denied(&self) {
-        let was_known = mem::replace(&mut lock(&self.pipeline).is_turn_key_denied, true);
-        if !was_known {
-            tracing::warn!(
+    /// Records that a command succeeded without the turn key, after it had failed with that key.
+    fn on_turn_key_rejected(&self, cause: TurnKeyError) {
+        let is_new = || !mem::replace(&mut lock(&self.pipeline).is_turn_key_unusable, true);
+        match cause {
+            TurnKeyError::Denied if is_new() => tracing::warn!(
                 target: targets::NODE,
                 node = %self.context.name,
                 "no ACL permission for the turn key; waiters on this node have no order"
-            );
+            ),
+            TurnKeyError::OtherSlot if is_new() => tracing::warn!(
+                target: targets::NODE,
+                node = %self.context.name,
+                "the turn key is in another hash slot than its lock; waiters on this node have no order"
+            ),
+            // A migration ends by itself, so the next attempt declares the key again.
+            TurnKeyError::Denied | TurnKeyError::OtherSlot | TurnKeyError::Migrating => {}
         }
+    }
+
+    /// Whether a command in this form repeats one that the server may have executed. The cluster client retries by
+    /// itself, and the driver cancels those retries without waiting for the last reply.
+    const fn may_have_run_before(&self, turn_key: TurnKey) -> bool {
+        !self.connection_id.is_single_server && matches!(turn_key, TurnKey::Rejected(_))
+    }
+
+    /// Ends an acquire that [may have run](Self::may_have_run_before), and that is not repeated because its claim was
+    /// withdrawn. A repeat would have reported a grant. That grant may follow the release, so another release is needed.
+    fn fail_unsent_repeat(&self, claim_cmd: ClaimCommand, deferred: &mut Deferred) {
+        let ClaimCommand { claim, round_command, .. } = claim_cmd;
+        let node = self.context.index;
+        deferred.claims.push((claim.clone(), claim.require_release_retry(node)));
+        let outcome = Outcome::Indeterminate(self.context.error(Failure::Withdrawn));
+        let wakeups = claim.record_outcome(node, round_command, self.connection_id, outcome);
+        deferred.claims.push((claim, wakeups));
     }
 
     /// Decodes `reply`. For an error, determines whether the server may have executed the command nevertheless.
@@ -243,6 +270,12 @@ impl Connection {
     fn fail(&self, outgoing_request: OutgoingRequest, failure: Failure, deferred: &mut Deferred) {
         self.context.record_metrics(outgoing_request.sent_at(), Some(&failure));
         match outgoing_request {
+            OutgoingRequest::Command(claim_cmd)
+                if matches!(failure, Failure::Withdrawn)
+                    && self.may_have_run_before(claim_cmd.turn_key) =>
+            {
+                self.fail_unsent_repeat(claim_cmd, deferred);
+            }
             OutgoingRequest::Command(claim_cmd) => {
                 let ClaimCommand { claim, round_command, is_undo, .. } = claim_cmd;
                 let is_unsent = matches!(failure, Failure::Withdrawn);

@@ -46,7 +46,7 @@ use crate::{
         Delivery, EncodedCommand, Encoding, Route, TurnKey, decode::RequestId, error::Failure,
     },
     rt::{clock, lock},
-    types::SmallList,
+    types::{SmallList, key::Key},
 };
 
 /// One open connection to a node. It is never reopened: reconnecting creates a new `Connection`.
@@ -252,7 +252,7 @@ impl Connection {
             }
             _ => Encoding::EvalSha,
         };
-        claim_cmd.turn_key = TurnKey::for_command(command, pipeline.is_turn_key_denied);
+        claim_cmd.turn_key = TurnKey::for_command(command, pipeline.is_turn_key_unusable);
         self.push(pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
     }
@@ -326,7 +326,7 @@ impl Connection {
     ) -> Option<oneshot::Receiver<Replies>> {
         let turn_key = TurnKey::for_command(command, false);
         let pipeline = lock(&self.pipeline);
-        if turn_key == TurnKey::Declared && pipeline.is_turn_key_denied {
+        if turn_key == TurnKey::Declared && pipeline.is_turn_key_unusable {
             return None;
         }
         let route = self.route(pipeline.can_publish);
@@ -410,6 +410,7 @@ impl Query {
                 server,
                 sent_at,
                 request_id: None,
+                key_with_turn: None,
                 counts_towards_quorum: false,
                 reply_tx: Some(reply_tx),
             },
@@ -421,7 +422,9 @@ impl Query {
     pub(super) fn for_script(encoded: &EncodedCommand<'_>) -> (Self, oneshot::Receiver<Replies>) {
         let (query, replies) = Self::new(SmallVec::from_elem(encoded.to_cmd(), 1), None);
         let request_id = Some(encoded.request_id);
-        (Self { request_id, counts_towards_quorum: encoded.command.is_release(), ..query }, replies)
+        let key_with_turn = encoded.key_with_turn();
+        let counts_towards_quorum = encoded.command.is_release();
+        (Self { request_id, key_with_turn, counts_towards_quorum, ..query }, replies)
     }
 }
 
@@ -454,6 +457,8 @@ pub(super) struct Query {
     pub(super) sent_at: Instant,
     /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
+    /// The lock's key, if the query calls a script that declares the turn key.
+    pub(super) key_with_turn: Option<Arc<Key>>,
     /// Whether the reply counts towards a majority, as the reply to a release does. If so, a server that is excluded
     /// from voting must not receive the query.
     pub(super) counts_towards_quorum: bool,
@@ -485,9 +490,8 @@ impl ClaimCommand {
 
     /// The form in which to resend the command after `reply`, or `None` if `reply` is final.
     pub(super) fn fallback(&self, reply: Result<&Value, &Failure>) -> Option<(Encoding, TurnKey)> {
-        let reply = reply.map_err(Failure::code);
-        let other_encoding =
-            self.encoding.fallback(reply).map(|encoding| (encoding, self.turn_key));
+        let other_encoding = self.encoding.fallback(reply.map_err(Failure::code));
+        let other_encoding = other_encoding.map(|encoding| (encoding, self.turn_key));
         other_encoding.or_else(|| Some((self.encoding, self.turn_key.fallback(reply)?)))
     }
 

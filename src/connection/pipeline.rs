@@ -72,8 +72,8 @@ pub(super) struct Pipeline {
     pub(super) eligibility: VoteEligibility,
     /// Whether the ACL user may publish releases to waiters. `true` until the reply to a release shows otherwise.
     pub(super) can_publish: bool,
-    /// Whether the ACL user has turned out to have access to a lock, but not to its turn key.
-    pub(super) is_turn_key_denied: bool,
+    /// Whether the server has accepted a lock and its fence, but rejected its turn key for a permanent reason.
+    pub(super) is_turn_key_unusable: bool,
     /// Whether a release has succeeded on this connection, which shows that the server has cached its script: one flag
     /// for exclusive locks and one for readers.
     release_scripts_loaded: [bool; 2],
@@ -143,7 +143,7 @@ impl Pipeline {
             last_timeout_sent_at: None,
             eligibility,
             can_publish: true,
-            is_turn_key_denied: false,
+            is_turn_key_unusable: false,
             release_scripts_loaded: [false; 2],
             disconnect: None,
             needs_undo: None,

@@ -159,29 +159,40 @@ impl RedisRsDriver {
     /// Creates calls for queued requests, up to `max_in_flight`. Calls that have timed out do not count.
     fn start_calls(&self, pipeline: &mut Pipeline) -> Vec<Call> {
         let can_publish = pipeline.can_publish;
+        let node_timeout = self.connection.context.node_timeout;
         let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out_count());
         let mut new_calls: Vec<Call> = Vec::new();
         while self.calls.len() + new_calls.len() < max_in_flight
             && let Some((seq, request)) = pipeline.start_next()
         {
-            let (cmds, server): (SmallList<Cmd>, _) = match request {
+            let (cmds, server, key_with_turn): (SmallList<Cmd>, _, _) = match request {
                 OutgoingRequest::Command(claim_cmd) if !claim_cmd.may_send() => {
                     new_calls.push(Box::pin(async move { (seq, Err(Failure::Withdrawn)) }));
                     continue;
                 }
                 OutgoingRequest::Command(claim_cmd) => {
-                    let cmd = self.connection.encode(claim_cmd, can_publish).to_cmd();
-                    (SmallVec::from_elem(cmd, 1), None)
+                    let encoded = self.connection.encode(claim_cmd, can_publish);
+                    (SmallVec::from_elem(encoded.to_cmd(), 1), None, encoded.key_with_turn())
                 }
-                OutgoingRequest::Query(query) => (query.cmds.clone(), query.server.clone()),
+                OutgoingRequest::Query(query) => {
+                    (query.cmds.clone(), query.server.clone(), query.key_with_turn.clone())
+                }
             };
             let mut transport = self.transport.clone();
             // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the
             // command is enqueued, and a later command could overtake it.
             new_calls.push(Box::pin(unconstrained(async move {
-                let replies = match server {
-                    Some(server) => transport.send_to(&server, cmds).await,
-                    None => transport.send(cmds).await,
+                let replies = match (server, key_with_turn) {
+                    (Some(server), _) => transport.send_to(&server, cmds).await,
+                    (None, Some(key)) => {
+                        Box::pin(transport.send_without_backoff(
+                            cmds,
+                            key.lock_name(),
+                            node_timeout,
+                        ))
+                        .await
+                    }
+                    (None, None) => transport.send(cmds).await,
                 };
                 let replies = replies.map_err(Failure::from).map(|replies| {
                     replies.into_iter().map(|reply| reply.map_err(Failure::from)).collect()

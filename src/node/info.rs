@@ -9,7 +9,7 @@ use crate::{
     connection::ManagedConnection,
     error::NodeError,
     protocol::{
-        error::{self, Failure},
+        error::{self, Failure, TurnKeyError},
         script::CHECK_ACL,
     },
     rt::clock::wall_micros,
@@ -44,7 +44,8 @@ impl InfoRequest<'_> {
     async fn node_info(&self, connection: &ManagedConnection) -> Result<NodeInfo, Failure> {
         // The script goes first and alone, because it shows whether locks work. Some proxies, such as twemproxy, close
         // the connection on the other commands, and drop the replies that are still due.
-        let acl = parse_acl_reply(self.check_acl(connection).await?)?;
+        let (acl_reply, turn_key_error) = self.check_acl(connection).await?;
+        let acl = parse_acl_reply(acl_reply)?;
         let is_cluster = connection.is_cluster();
         let commands = self.build_commands(is_cluster);
         let sent_at_micros = wall_micros();
@@ -54,6 +55,7 @@ impl InfoRequest<'_> {
             Err(failure) => return Err(failure),
         };
         let mut node_info = self.parse_replies(acl, replies, sent_at_micros, wall_micros());
+        node_info.turn_key_error = turn_key_error;
         if is_cluster {
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
                 server.write_error = self.fetch_write_error(connection, server).await;
@@ -71,21 +73,33 @@ impl InfoRequest<'_> {
         Ok(node_info)
     }
 
-    /// Runs the script that checks ACL permissions. The outer error means that the node did not reply.
+    /// Runs the script that checks ACL permissions. Returns its reply, and why the server rejects the turn key, if it
+    /// accepts the other keys. The outer error means that the node did not reply.
     async fn check_acl(
         &self,
         connection: &ManagedConnection,
-    ) -> Result<Result<Value, Failure>, Failure> {
-        let fence = self.sample_key.fence_name();
-        let keys = [self.sample_key.lock_name(), fence];
+    ) -> Result<(Result<Value, Failure>, Option<TurnKeyError>), Failure> {
+        let check = async |keys: &[&str]| {
+            let reply = connection.query(&[self.build_acl_check(keys)]).await?.pop();
+            Ok::<_, Failure>(reply.unwrap_or(Err(Failure::UnexpectedReply)))
+        };
+        let key = self.sample_key;
+        let turn = key.turn_name();
         // Declare the keys as the lock scripts do, because some services reject a script without keys.
-        let keys = if fence.is_empty() { &keys[..1] } else { &keys };
-        let reply = connection.query(&[self.build_acl_check(keys)]).await?.pop();
-        Ok(match reply.unwrap_or(Err(Failure::UnexpectedReply)) {
+        let keys = [key.lock_name(), key.fence_name(), turn.as_deref().unwrap_or_default()];
+        let mut reply = check(if turn.is_some() { &keys } else { &keys[..1] }).await?;
+        let turn_key_error =
+            turn.as_ref().and(reply.as_ref().err()).and_then(Failure::turn_key_error);
+        if turn_key_error.is_some() {
+            reply = check(&keys[..2]).await?;
+        }
+        Ok(match reply {
+            Ok(value) => (Ok(value), turn_key_error),
             Err(failure) if is_key_error(&failure) => {
-                self.check_acl_without_keys(connection, failure.code() == Some("NOPERM")).await
+                let keys_denied = failure.code() == Some("NOPERM");
+                (self.check_acl_without_keys(connection, keys_denied).await, None)
             }
-            reply => reply,
+            Err(failure) => (Err(failure), None),
         })
     }
 
@@ -184,7 +198,7 @@ impl InfoRequest<'_> {
                 .and_then(|found| found.ok_or(Failure::UnexpectedReply))
                 .map_err(|failure| failure.to_string())
         });
-        NodeInfo { servers, info_error, appendfsync, acl }
+        NodeInfo { servers, info_error, appendfsync, acl, turn_key_error: None }
     }
 }
 
@@ -292,6 +306,8 @@ pub(crate) struct NodeInfo {
     /// The `appendfsync` setting, or why it could not be read. `None` if it was not requested.
     pub(crate) appendfsync: Option<Result<String, String>>,
     pub(crate) acl: AclStatus,
+    /// Why the server rejects the sample lock's turn key, although it accepts the lock and its fence.
+    pub(crate) turn_key_error: Option<TurnKeyError>,
 }
 
 impl NodeInfo {

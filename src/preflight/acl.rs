@@ -56,9 +56,7 @@ fn evaluate_missing(
         findings.push(finding.with_advice(grant_advice(&commands, keys)));
     }
     if missing.is_turn_denied && !missing.is_lock_denied && !missing.is_fence_denied {
-        let problem = "the user may not use the key that records the oldest waiter".to_owned();
-        let advice = grant_advice(&[], Some(&patterns.keys));
-        findings.push(ACL_TURNS.finding(node, problem).with_advice(advice));
+        findings.push(turn_finding(input, node));
     }
     let commands = missing.commands_matching(|command| PUBSUB_COMMANDS.contains(&command));
     let channels = (missing.is_channel_denied && has_prefix).then_some(&*patterns.channels);
@@ -75,6 +73,13 @@ fn evaluate_missing(
         findings.push(KEYS_UNCHECKED.finding(node, problem.to_owned()));
     }
     findings
+}
+
+/// The finding for a user who may access a lock and its fencing counter, but not its turn key.
+pub(super) fn turn_finding(input: &EvaluationInput, node: Option<&str>) -> Finding {
+    let problem = "the user may not use the key that records the oldest waiter".to_owned();
+    let advice = grant_advice(&[], Some(&Patterns::new(input).keys));
+    ACL_TURNS.finding(node, problem).with_advice(advice)
 }
 
 /// Returns a note for each node that is too old for the ACL check. These are not findings, as nothing needs fixing.

@@ -92,6 +92,12 @@ pub(super) static ACL_TURNS: Check = Check {
     consequence: "locks work, but waiters do not take turns, so a busy process can starve the others",
     advice: "",
 };
+pub(super) static TURN_SLOT: Check = Check {
+    code: "turn-slot",
+    severity: Severity::Advice,
+    consequence: "locks work, but waiters do not take turns, so a busy process can starve the others",
+    advice: "use a database with one shard, or a hashing policy that takes the first {...} of a key as its hash tag",
+};
 pub(super) static FSYNC: Check = Check {
     code: "fsync",
     severity: Severity::Advice,

@@ -9,13 +9,14 @@ use super::{
     EvaluationInput, Finding, NodeReport, Severity, acl,
     checks::{
         CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
-        NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
+        NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT,
         WRITES_REFUSED,
     },
     with_location,
 };
 use crate::{
     node::info::{ClockOffset, NodeInfo, ServerInfo},
+    protocol::error::TurnKeyError,
     types::validity::majority_size,
 };
 
@@ -55,8 +56,23 @@ fn check_node(input: &EvaluationInput, node: &NodeReport) -> Vec<Finding> {
             findings.extend(check_fsync(node, info));
             findings.extend(unchecked_findings(input, node, info));
             findings.extend(acl::evaluate(input, &node.name, &info.acl));
+            findings.extend(check_turn_key(input, node, info));
             findings
         }
+    }
+}
+
+fn check_turn_key(input: &EvaluationInput, node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
+    let node = Some(node.name.as_str());
+    match info.turn_key_error? {
+        TurnKeyError::OtherSlot => {
+            let problem =
+                "the key that records the oldest waiter is in another hash slot than its lock";
+            Some(TURN_SLOT.finding(node, problem.to_owned()))
+        }
+        // On a newer server, the ACL check reports this.
+        TurnKeyError::Denied => info.lacks_acl_check().then(|| acl::turn_finding(input, node)),
+        TurnKeyError::Migrating => None,
     }
 }
 
@@ -292,7 +308,13 @@ mod tests {
 
     fn node(name: &str, servers: Vec<ServerInfo>) -> NodeReport {
         let acl_status = AclStatus::Missing(MissingPermissions::default());
-        let info = NodeInfo { servers, info_error: None, appendfsync: None, acl: acl_status };
+        let info = NodeInfo {
+            servers,
+            info_error: None,
+            appendfsync: None,
+            acl: acl_status,
+            turn_key_error: None,
+        };
         NodeReport { name: name.to_owned(), is_cluster_or_sentinel: false, info: Some(Ok(info)) }
     }
 

@@ -40,6 +40,7 @@ use crate::{
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
 /// | `fsync` | advice | with several nodes: `appendfsync` is not `always`, and there is no `restart_quarantine` |
 /// | `turn-rights` | advice | the user may not use the key that records a lock's oldest waiter |
+/// | `turn-slot` | advice | the server puts that key in another hash slot than the lock |
 /// | `ping-right` | advice | the user may not `PING` |
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |

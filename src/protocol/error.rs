@@ -50,6 +50,9 @@ const PERMANENT_MESSAGES: [&str; 8] = [
 /// Lowercase parts of the messages for a certificate that the client or the server rejected, which is permanent too.
 /// All TLS alerts for this contain the word "certificate", except for the "unknown CA" alert, which has two spellings.
 const CERTIFICATE_MESSAGES: [&str; 3] = ["certificate", "unknownca", "unknown ca"];
+/// Lowercase parts of the messages with which proxies and managed services reject keys in different hash slots. Most
+/// use the generic code `ERR` instead of `CROSSSLOT`.
+const CROSS_SLOT_MESSAGES: [&str; 4] = ["crossslot", "cross-slot", "same slot", "to same node"];
 /// The text with which `transport::auth` labels an error of the caller's credentials provider.
 const PROVIDER_FAILED: &str = "the credentials provider failed";
 /// The lowercase text with which `transport::dns` labels its errors.
@@ -68,6 +71,17 @@ const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
 /// Replaces the message of a `WRONGTYPE` error, which has the hash of a script but no hint at the cause.
 const WRONG_TYPE: &str = "the key or its fencing counter holds another type (WRONGTYPE), such as application data or a \
                           Redisson lock: use another key";
+
+/// Why a server may reject a script that declares the turn key, although it accepts the lock and its fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TurnKeyError {
+    /// The ACL user may not access the key.
+    Denied,
+    /// The server finds hash tags by another rule than Redis Cluster, as a sharded Redis Enterprise database does.
+    OtherSlot,
+    /// The key's slot is migrating. A script then runs only if all of its keys exist, and the turn key rarely does.
+    Migrating,
+}
 
 /// Why a request to a node failed.
 #[cfg_attr(
@@ -201,6 +215,18 @@ impl Failure {
         }
     }
 
+    /// Classifies the failure of a script that declared the turn key. Returns `None` if that key cannot be the cause.
+    /// The other keys can cause the same errors, so only a repeat without the turn key shows that it was.
+    pub(crate) fn turn_key_error(&self) -> Option<TurnKeyError> {
+        match (self, self.code()) {
+            (_, Some("NOPERM")) => Some(TurnKeyError::Denied),
+            // If some of the keys are missing, Redis 6 replies with `ASK`, and later versions with `TRYAGAIN`.
+            (_, Some("TRYAGAIN" | "ASK")) => Some(TurnKeyError::Migrating),
+            (Self::Redis(error), _) if is_cross_slot(error) => Some(TurnKeyError::OtherSlot),
+            _ => None,
+        }
+    }
+
     /// Whether nothing listens at the node's address.
     pub(crate) fn is_connection_refusal(&self) -> bool {
         matches!(self, Self::Redis(error) if error.is_connection_refusal())
@@ -248,6 +274,7 @@ fn is_permanent(error: &RedisError) -> bool {
         && (has_code(error, &PERMANENT_CODES)
             || message_contains(error, &PERMANENT_MESSAGES)
             || message_contains(error, &CERTIFICATE_MESSAGES)
+            || is_cross_slot(error)
             || is_unknown_command(error))
 }
 
@@ -257,8 +284,15 @@ fn is_permanent(error: &RedisError) -> bool {
 fn was_not_applied(error: &RedisError) -> bool {
     has_code(error, &PERMANENT_CODES)
         || has_code(error, &TRANSIENT_CODES)
+        || is_cross_slot(error)
         || is_unknown_command(error)
         || message_contains(error, &SCRIPT_ERROR_MESSAGES)
+}
+
+/// Whether the server rejected the command because its keys are in different hash slots.
+fn is_cross_slot(error: &RedisError) -> bool {
+    has_code(error, &["CROSSSLOT"])
+        || has_code(error, &["ERR"]) && message_contains(error, &CROSS_SLOT_MESSAGES)
 }
 
 /// Whether the server rejected the command as unknown, as it does after `rename-command`.
@@ -347,6 +381,7 @@ mod tests {
             "ERR The user executing the script can't run this command or subcommand",
             "ERR ACL failure in script: User u has no permissions to run the 'set' command",
             "ERR ACL failure in script: No permissions to access a key",
+            "ERR 'EVAL' command keys must in same slot",
         ] {
             assert!(is_permanent(&server_error(message)), "{message}");
             assert!(was_not_applied(&server_error(message)), "{message}");

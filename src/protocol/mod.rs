@@ -11,17 +11,20 @@ pub(crate) mod resp;
 pub(crate) mod script;
 mod tls_error;
 
+use std::sync::Arc;
+
 use redis::{Cmd, Value};
 
 use self::{
     decode::{RequestId, needs_turn_key},
+    error::{Failure, TurnKeyError},
     message::{RECHECK, ReleaseMessage},
     resp::{Arguments, pack},
     script::{ACQUIRE, INSPECT, LEAVE, RELEASE, SHARED, Script, TOUCH},
 };
 use crate::{
     claim::command::{Command, Identity, KeepMarked, Notice, Precedence, TouchMode},
-    types::validity::ceil_millis,
+    types::{key::Key, validity::ceil_millis},
 };
 
 /// How a command is sent to the server.
@@ -50,32 +53,35 @@ impl Encoding {
 
 /// Whether a command declares the turn key, which records the oldest waiter.
 ///
-/// A script may only use keys that the command declares. But the ACL of an existing user may allow only the lock and its
-/// fence, so an acquire declares the turn key only when it is needed.
+/// A script may only use keys that the command declares. But a server may reject the turn key although it accepts the
+/// lock and its fence, so an acquire declares the turn key only when it is needed, and is repeated without it after any
+/// [`TurnKeyError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TurnKey {
     Omitted,
     Declared,
-    /// The user may not access the key, so the acquire ignores turns.
-    Denied,
+    /// The command has just failed with the key, so its repeat ignores turns.
+    Rejected(TurnKeyError),
+    /// The server is known to reject the key permanently, so the acquire ignores turns.
+    Unusable,
 }
 
 impl TurnKey {
-    /// The choice for the first try of `command`. `is_denied` is whether the key is known to be denied.
-    pub(crate) const fn for_command(command: Command, is_denied: bool) -> Self {
+    /// The choice for the first try of `command`. `is_unusable` is whether the server is known to reject the key.
+    pub(crate) const fn for_command(command: Command, is_unusable: bool) -> Self {
         match command {
-            Command::Acquire { .. } if is_denied => Self::Denied,
+            Command::Acquire { .. } if is_unusable => Self::Unusable,
             Command::Acquire { precedence: Precedence::Request { .. }, .. }
             | Command::LeaveTurn { .. } => Self::Declared,
             _ => Self::Omitted,
         }
     }
 
-    /// The choice with which to resend the command after `reply` (a value or an error code), if that is necessary.
-    pub(crate) fn fallback(self, reply: Result<&Value, Option<&str>>) -> Option<Self> {
+    /// The choice with which to resend the command after `reply`, if that is necessary.
+    pub(crate) fn fallback(self, reply: Result<&Value, &Failure>) -> Option<Self> {
         match (self, reply) {
             (Self::Omitted, Ok(reply)) if needs_turn_key(reply) => Some(Self::Declared),
-            (Self::Declared, Err(Some("NOPERM"))) => Some(Self::Denied),
+            (Self::Declared, Err(failure)) => failure.turn_key_error().map(Self::Rejected),
             _ => None,
         }
     }
@@ -120,6 +126,11 @@ impl EncodedCommand<'_> {
         let mut cmd = Cmd::new();
         self.write_args(&mut cmd);
         cmd
+    }
+
+    /// The lock's key, if the command declares the turn key too.
+    pub(crate) fn key_with_turn(&self) -> Option<Arc<Key>> {
+        (self.turn_key == TurnKey::Declared).then(|| self.identity.key.clone())
     }
 
     fn write_args(&self, args: &mut impl Arguments) {
@@ -169,7 +180,7 @@ impl EncodedCommand<'_> {
     fn since_arg(&self, precedence: Precedence) -> Option<u64> {
         self.identity.key.fence.as_ref()?;
         match (precedence, self.turn_key) {
-            (Precedence::Ignore, _) | (_, TurnKey::Denied) => Some(0),
+            (Precedence::Ignore, _) | (_, TurnKey::Rejected(_) | TurnKey::Unusable) => Some(0),
             (Precedence::Yield, _) => None,
             (Precedence::Request { since }, _) => Some(since),
         }
@@ -269,14 +280,8 @@ pub(crate) fn scripts() -> [(&'static str, &'static str); 6] {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::types::{
-        attempt_id::AttemptId,
-        key::{FencingConfig, Key},
-        token::OwnerToken,
-    };
+    use crate::types::{attempt_id::AttemptId, key::FencingConfig, token::OwnerToken};
 
     const NONDETERMINISTIC: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
     const WRITE_COMMANDS: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];

@@ -25,6 +25,10 @@ use crate::types::SmallList;
 #[cfg(not(test))]
 const IDLE_CHECK_AFTER: Duration = Duration::from_secs(5);
 
+/// How long a command may be unanswered before [`detect_backoff`] checks it. Longer than the usual round trip.
+#[cfg(feature = "cluster")]
+const MAX_BACKOFF_CHECK_DELAY: Duration = Duration::from_millis(50);
+
 /// An open connection that has no driver yet.
 pub(crate) enum RawConnection {
     /// A direct stream to one server, in plaintext or through rustls.
@@ -128,6 +132,30 @@ impl RedisRsConnection {
         }
     }
 
+    /// Like [`send`](Self::send), but on a cluster it fails with `TRYAGAIN` instead of waiting while redis-rs backs off
+    /// and retries, which can take longer than `node_timeout`. The command may have run nevertheless. `key` is the key
+    /// by which the command is routed.
+    pub(crate) async fn send_without_backoff(
+        &mut self,
+        cmds: SmallList<Cmd>,
+        key: &str,
+        node_timeout: Duration,
+    ) -> BatchReplies {
+        #[cfg(feature = "cluster")]
+        if let Self::Cluster(cluster) = self {
+            let backoff = detect_backoff(cluster.clone(), key, node_timeout);
+            // Dropping the call ends its retries.
+            return tokio::select! {
+                biased;
+                replies = self.send(cmds) => replies,
+                error = backoff => Ok(smallvec![Err(error)]),
+            };
+        }
+        #[cfg(not(feature = "cluster"))]
+        let _ = (key, node_timeout);
+        self.send(cmds).await
+    }
+
     /// Sends one command. It enters the redis-rs queue when the future is first polled.
     async fn send_one(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         let reply = match self {
@@ -169,6 +197,25 @@ async fn send_pipeline(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>)
     }
     let replies = server.send_packed_commands(&pipeline, 0, count).await?;
     Ok(replies.into_iter().map(Value::extract_error).collect())
+}
+
+/// Completes if an unanswered command for `key` was rejected, and redis-rs is waiting to retry it.
+///
+/// redis-rs does not report that, and has no retry setting for a single command. But a server replies in order, so the
+/// reply to a later command for the same key distinguishes a rejection from a slow server.
+#[cfg(feature = "cluster")]
+async fn detect_backoff(
+    mut cluster: ClusterConnection,
+    key: &str,
+    node_timeout: Duration,
+) -> RedisError {
+    tokio::time::sleep(MAX_BACKOFF_CHECK_DELAY.min(node_timeout / 4)).await;
+    let reply = cluster.req_packed_command(redis::cmd("PTTL").arg(key)).await;
+    if !matches!(reply, Ok(Value::Int(_))) {
+        return std::future::pending().await;
+    }
+    let detail = "the server has answered a later command for the same key";
+    redis::make_extension_error("TRYAGAIN".to_owned(), Some(detail.to_owned()))
 }
 
 /// Sends each command separately, because a cluster pipeline is limited to one hash slot.

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
+use redlatch::deadpool_redis::redis;
+
 use super::frames::{Frame, Frames};
 use super::server::Server;
 
@@ -48,6 +50,8 @@ struct Faults {
     disconnect_all_on: Option<&'static str>,
     disconnect_on: Option<&'static str>,
     reject_scripts: Option<&'static str>,
+    reject_turn_key: Option<&'static str>,
+    turn_key_rejections: usize,
     replace_replies: Option<&'static str>,
     reply_delay: Duration,
     handshake_delay: Duration,
@@ -127,6 +131,16 @@ impl Proxy {
     /// other command may be in flight, because the replies would be out of order.
     pub(crate) fn reject_scripts(&self, error: &'static str) {
         self.shared.faults().reject_scripts = Some(error);
+    }
+
+    /// Replies with `error` to every script that declares three keys. Needs [`start_framed`](Self::start_framed).
+    pub(crate) fn reject_turn_key(&self, error: &'static str) {
+        self.shared.faults().reject_turn_key = Some(error);
+    }
+
+    /// How many scripts were rejected because of [`reject_turn_key`](Self::reject_turn_key).
+    pub(crate) fn turn_key_rejections(&self) -> usize {
+        self.shared.faults().turn_key_rejections
     }
 
     /// Forwards every command but replaces its reply with `error`, like a proxy that timed out waiting for the server.
@@ -282,6 +296,21 @@ impl Shared {
         scripts > 0
     }
 
+    /// If `command` is a script with three keys, makes the server reply with the configured error instead, which keeps
+    /// the replies in order. Returns whether it did.
+    fn maybe_reject_turn_key(&self, command: &[u8], mut server: &TcpStream) -> bool {
+        let Some(error) = self.faults().reject_turn_key else { return false };
+        let text = String::from_utf8_lossy(command);
+        let args: Vec<_> = text.split("\r\n").skip(2).step_by(2).collect();
+        if !matches!(args[..], ["EVAL" | "EVALSHA", _, "3", ..]) {
+            return false;
+        }
+        self.faults().turn_key_rejections += 1;
+        let rejection = redis::cmd("EVAL").arg("return {err = ARGV[1]}").arg(0).arg(error).take();
+        drop(server.write_all(&rejection.get_packed_command()));
+        true
+    }
+
     /// Sends the configured error, if any, in place of each reply in `chunk`. Returns whether it did.
     fn maybe_replace_replies(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
         let Some(error) = self.faults().replace_replies else { return false };
@@ -345,13 +374,14 @@ fn spawn_pumps(id: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
     drop(server.set_nodelay(true));
     shared.sockets().extend([copy(&client), copy(&server)]);
     let (from_client, to_server) = (copy(&client), copy(&server));
-    let (outbound, to_client) = (Arc::clone(shared), copy(&client));
+    let (outbound, to_client, upstream) = (Arc::clone(shared), copy(&client), copy(&server));
     spawn(move || {
         outbound.forward((id, Frame::Command), from_client, to_server, |chunk| {
             !outbound.maybe_disconnect(chunk, &to_client)
                 && outbound.filter_request(id)
                 && !outbound.is_blackholed(id)
                 && !outbound.maybe_reject_scripts(chunk, &to_client)
+                && !outbound.maybe_reject_turn_key(chunk, &upstream)
                 && !outbound.maybe_fake_info(chunk, &to_client)
         });
     });

@@ -1,7 +1,9 @@
-//! Slot migrations during which a lock's key and its fencing counter are on different servers.
+//! Slot migrations during which no server has all keys of a script.
+
+use redlatch::{LockManager, Node};
 
 use crate::cluster_fixture::Cluster;
-use crate::support::{MAX_WAIT, Server, eventually, secs, with_timeout};
+use crate::support::{LONG_TTL, MAX_WAIT, Server, eventually, secs, with_timeout};
 
 #[tokio::test]
 async fn extend_succeeds_once_key_and_counter_have_both_migrated() {
@@ -56,6 +58,48 @@ async fn acquire_succeeds_once_slot_migration_finishes() {
     assert_eq!(migration.to().get("k").as_deref(), Some(guard.owner_token().as_str()));
     assert!(guard.fencing_token() > token);
     with_timeout(guard.release()).await.unwrap();
+}
+
+#[tokio::test]
+async fn waiter_reports_no_outage_during_migration_and_takes_turn_afterwards() {
+    let cluster = Cluster::with_masters(3);
+    assert_waiter_outlasts_migration(&cluster, cluster.node()).await;
+}
+
+/// The client of a pool has the default settings of redis-rs, with which it retries `TRYAGAIN` for over 20 seconds.
+#[tokio::test]
+async fn retries_of_pool_do_not_time_out_waiter_during_migration() {
+    let cluster = Cluster::with_masters(3);
+    assert_waiter_outlasts_migration(&cluster, cluster.pool().into()).await;
+}
+
+/// The lock and its counter exist, but the turn key does not, so only a script with three keys gets `TRYAGAIN`.
+async fn assert_waiter_outlasts_migration(cluster: &Cluster, node: Node) {
+    let guard = with_timeout(cluster.manager().lock("k").acquire()).await.unwrap();
+    let builder = LockManager::single(node).node_timeout(secs(10)).ttl(LONG_TTL);
+    let manager = builder.outage_patience(secs(0)).build().unwrap();
+    let migration = cluster.start_migration("k");
+    let from = cluster.master_for("k");
+    let mut waiter = Box::pin(manager.lock("k").acquire());
+    let migrating = async {
+        eventually("a server returns TRYAGAIN", async || tryagain_count(&cluster.servers) > 0)
+            .await;
+        // A refused attempt reads the lock and its counter.
+        let reads = from.calls("get");
+        eventually("two more attempts have run", async || from.calls("get") >= reads + 4).await;
+        migration.migrate_all_keys();
+        migration.finish();
+        eventually("the waiter has the turn", async || {
+            migration.to().get("{k}:{next}:fence").is_some()
+        })
+        .await;
+    };
+    tokio::select! {
+        result = &mut waiter => panic!("the wait has ended: {result:?}"),
+        () = migrating => {}
+    }
+    with_timeout(guard.release()).await.unwrap();
+    with_timeout(waiter).await.unwrap().release().await.unwrap();
 }
 
 /// The number of `TRYAGAIN` errors that these servers have returned.

@@ -158,3 +158,59 @@ fn withdrawn_request_is_not_counted_as_node_failure() {
         assert_eq!(sum.0.load(Ordering::Relaxed), counted);
     }
 }
+
+const REQUEST_TURN: Command =
+    Command::Acquire { ttl: TTL, proposal: 7, precedence: Precedence::Request { since: 1 } };
+
+/// Starts the next queued command as the driver would, and returns its sequence number.
+fn start_next(connection: &Connection) -> u64 {
+    lock(&connection.pipeline).start_next().expect("a command is queued").0
+}
+
+fn reject(connection: &Connection, seq: u64, error: &str) {
+    let reply = parse_redis_value(format!("-{error}\r\n").as_bytes()).unwrap().extract_error();
+    let replies = Ok([reply.map_err(Failure::from)].into());
+    connection.on_replies(seq, replies, clock::now(), &mut Deferred::default()).unwrap();
+}
+
+#[test]
+fn turn_key_error_after_withdrawal_requires_another_release_only_on_cluster() {
+    for is_single_server in [SINGLE_SERVER, CLUSTER] {
+        let (connection, claim) = (driverless(is_single_server), claim());
+        send(&connection, command(&claim, REQUEST_TURN));
+        let seq = start_next(&connection);
+        claim.withdraw();
+        exchange(&connection, command(&claim, RELEASE), RELEASED);
+        reject(&connection, seq, "TRYAGAIN Multiple keys request during rehashing of slot");
+        assert!(lock(&connection.pipeline).start_next().is_none(), "the acquire was repeated");
+        assert_eq!(claim.nodes_to_release().is_empty(), is_single_server);
+    }
+}
+
+#[test]
+fn repeat_that_is_withdrawn_in_queue_requires_another_release_on_cluster() {
+    let (connection, claim) = (driverless(CLUSTER), claim());
+    send(&connection, command(&claim, REQUEST_TURN));
+    reject(&connection, start_next(&connection), "TRYAGAIN Multiple keys request");
+    let repeat = start_next(&connection);
+    claim.withdraw();
+    exchange(&connection, command(&claim, RELEASE), RELEASED);
+    assert!(claim.nodes_to_release().is_empty());
+    let deferred = &mut Deferred::default();
+    connection.on_replies(repeat, Err(Failure::Withdrawn), clock::now(), deferred).unwrap();
+    assert!(!claim.nodes_to_release().is_empty());
+}
+
+#[test]
+fn error_that_recurs_without_turn_key_is_final_and_does_not_disable_turns() {
+    let connection = driverless(SINGLE_SERVER);
+    for _ in 0..20 {
+        send(&connection, command(&claim(), REQUEST_TURN));
+        for _ in 0..2 {
+            reject(&connection, start_next(&connection), "ERR keys must route to same node");
+        }
+    }
+    let mut pipeline = lock(&connection.pipeline);
+    assert!(pipeline.start_next().is_none());
+    assert!(!pipeline.is_turn_key_unusable && !pipeline.breaker.is_open());
+}

@@ -74,7 +74,7 @@ async fn preflight_script_declares_same_keys_as_lock() {
         commands.find(|line| line.contains("\"EVAL\"")).unwrap()
     };
     let fenced = eval_command(LockManager::single(server.url())).await;
-    let keys = "\"2\" \"redlatch-preflight\" \"{redlatch-preflight}:fence\" ";
+    let keys = r#""3" "redlatch-preflight" "{redlatch-preflight}:fence" "{redlatch-preflight}:{next}:fence" "#;
     assert!(fenced.contains(keys), "{fenced}");
     let unfenced = eval_command(LockManager::single(server.url()).unfenced()).await;
     assert!(unfenced.contains("\"1\" \"redlatch-preflight\" "), "{unfenced}");

@@ -323,9 +323,6 @@ async fn user_without_access_to_turn_key_locks_without_turns() {
 #[tokio::test]
 async fn preflight_reports_denied_turn_key() {
     let server = Server::start();
-    if server.skip_if_unsupported("ACL checks in scripts", (7, 0)) {
-        return;
-    }
     let patterns = ["~redlatch-preflight*", "~{redlatch-preflight}:fence"];
     let url = server.create_user("narrow", "secret", &["+@all", "&*", patterns[0], patterns[1]]);
     let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();

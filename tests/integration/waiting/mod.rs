@@ -5,3 +5,4 @@ mod hand_over;
 mod outage;
 mod queue;
 mod short_outages;
+mod turn_key;
