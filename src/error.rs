@@ -43,11 +43,11 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// Another owner holds the lock.
     ///
-    /// An attempt also fails with this error if it has to let an older waiter go first, or if a
+    /// An attempt also fails with this error if it has to let a waiter go first (see `yielded_to`), or if a
     /// [shared](crate::LockRequest::shared) lock has no room for another reader.
     #[error(
         "lock {key:?} is {}",
-        HeldStatus { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after }
+        HeldStatus { is_done: *is_done, holder: holder.as_deref(), ttl_left: *retry_after, yielded_to: *yielded_to }
     )]
     #[non_exhaustive]
     AlreadyHeld {
@@ -61,6 +61,9 @@ pub enum Error {
         /// Whether the key is marked as [done](crate::LockGuard::complete) rather than held. `retry_after` is then the
         /// time until the mark expires.
         is_done: bool,
+        /// The waiter that [goes first](crate::guide::using#fairness), if that is why the attempt failed. `holder` is
+        /// then `None`, and `retry_after` is how long the lock stays reserved if that waiter has crashed.
+        yielded_to: Option<Waiter>,
     },
     /// The lock is no longer yours: it has expired, or another owner has it.
     #[error("lock {key:?} is no longer held: it has expired or another owner has it")]
@@ -239,15 +242,39 @@ impl Error {
     }
 }
 
+/// The waiter to which a request had to yield: see [`Error::AlreadyHeld`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Waiter {
+    /// The refused request is a [reader](crate::LockRequest::shared), and a writer has waited longer. The lock is free,
+    /// or other readers have it.
+    Writer,
+    /// The lock is free, but another request of any kind has waited longer.
+    OlderRequest,
+}
+
+impl Display for Waiter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Writer => "a writer",
+            Self::OlderRequest => "an older request",
+        })
+    }
+}
+
 /// Displays why a lock is not available, and its holder if known.
 struct HeldStatus<'a> {
     is_done: bool,
     holder: Option<&'a str>,
     ttl_left: Option<Duration>,
+    yielded_to: Option<Waiter>,
 }
 
 impl Display for HeldStatus<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(waiter) = self.yielded_to {
+            return write!(f, "reserved because {waiter} is waiting");
+        }
         match self.holder {
             _ if self.is_done => return f.write_str("marked as done"),
             Some(name) => write!(f, "held by {name:?}")?,
@@ -263,10 +290,10 @@ struct ShortCause<'a>(&'a Error);
 impl Display for ShortCause<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.last_cause() {
-            Error::AlreadyHeld { is_done, holder, .. } => {
-                let is_done = *is_done;
+            Error::AlreadyHeld { is_done, holder, yielded_to, .. } => {
+                let (is_done, yielded_to) = (*is_done, *yielded_to);
                 let holder = holder.as_deref();
-                write!(f, "{}", HeldStatus { is_done, holder, ttl_left: None })
+                write!(f, "{}", HeldStatus { is_done, holder, ttl_left: None, yielded_to })
             }
             Error::Unavailable { reached, nodes, unheard, .. } => {
                 match (nodes.len(), reached + nodes.len() + unheard) {
@@ -468,16 +495,26 @@ mod tests {
         let error = wait_timeout_error(unavailable());
         assert!(error.is_unavailable() && error.is_timeout() && !error.is_contended());
         assert_eq!(error.node_errors()[0].node(), "a:1");
-        let held =
-            Error::AlreadyHeld { key: "k".into(), retry_after: None, holder: None, is_done: false };
+        let held = Error::AlreadyHeld {
+            key: "k".into(),
+            retry_after: None,
+            holder: None,
+            is_done: false,
+            yielded_to: None,
+        };
         assert!(wait_timeout_error(held).is_contended());
     }
 
     #[test]
     fn each_error_matches_only_its_own_predicates() {
         let key = || "k".to_owned();
-        let held =
-            |is_done| Error::AlreadyHeld { key: key(), retry_after: None, holder: None, is_done };
+        let held = |is_done| Error::AlreadyHeld {
+            key: key(),
+            retry_after: None,
+            holder: None,
+            is_done,
+            yielded_to: None,
+        };
         let (ttl, elapsed) = (Duration::from_secs(1), Duration::from_secs(2));
         let errors = [
             (Error::Closed, "final"),
@@ -511,7 +548,14 @@ mod tests {
     fn already_held_message_includes_holder_name() {
         let held = |holder: Option<&str>, retry_after| {
             let holder = holder.map(str::to_owned);
-            Error::AlreadyHeld { key: "k".into(), retry_after, holder, is_done: false }.to_string()
+            Error::AlreadyHeld {
+                key: "k".into(),
+                retry_after,
+                holder,
+                is_done: false,
+                yielded_to: None,
+            }
+            .to_string()
         };
         assert_eq!(held(Some("db1-4711"), None), "lock \"k\" is held by \"db1-4711\"");
         assert_eq!(
@@ -558,7 +602,7 @@ mod tests {
     fn wait_timeout_message_summarizes_last_cause() {
         let held = |holder: Option<&str>, is_done| {
             let (holder, retry_after) = (holder.map(str::to_owned), Some(Duration::from_secs(9)));
-            Error::AlreadyHeld { key: "k".into(), retry_after, holder, is_done }
+            Error::AlreadyHeld { key: "k".into(), retry_after, holder, is_done, yielded_to: None }
         };
         let (ttl, elapsed) = (Duration::from_secs(1), Duration::from_secs(2));
         let unanswered = Error::Unavailable {

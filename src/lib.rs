@@ -114,7 +114,7 @@ pub use crate::metrics::describe_metrics;
 pub use crate::node::memory::faults::Faults;
 pub use crate::{
     election::{Election, leader::Leader, watch::LeaderWatch},
-    error::{Error, LossReason, NodeError, Result},
+    error::{Error, LossReason, NodeError, Result, Waiter},
     inspect::{LockStatus, NodeHealth, NodeVote},
     lock::{
         any_request::LockAnyRequest,

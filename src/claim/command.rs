@@ -253,4 +253,6 @@ pub(crate) struct KeyState {
     pub(crate) is_held: bool,
     /// Whether the node has recorded that this attempt was released.
     pub(crate) has_ended: bool,
+    /// Whether the counter is flagged, so that a waiter may have the turn.
+    pub(crate) has_turn_flag: bool,
 }

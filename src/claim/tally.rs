@@ -215,6 +215,13 @@ pub(crate) struct NodeRefusal {
     conflict: Conflict,
 }
 
+impl NodeRefusal {
+    /// Whether the turn of an older waiter blocks the key, and not a lock.
+    pub(crate) fn is_turn(&self) -> bool {
+        self.conflict == Conflict::Yielded
+    }
+}
+
 impl From<Response> for NodeRefusal {
     fn from(response: Response) -> Self {
         match response {
@@ -303,7 +310,7 @@ impl<'a> Refusals<'a> {
 
     /// Whether the turn of an older waiter blocks the key.
     pub(crate) fn has_yielded(&self) -> bool {
-        self.count(|refusal| refusal.conflict == Conflict::Yielded) > 0
+        self.count(NodeRefusal::is_turn) > 0
     }
 
     /// Whether any node has given the request the turn.

@@ -53,6 +53,8 @@ pub struct LockStatus {
     votes: Vec<NodeVote>,
     /// Number of connections that are subscribed to the lock's release channel.
     subscriber_count: Option<u64>,
+    /// When the request of the oldest writer that has the turn on any node began, in microseconds.
+    writer_since: Option<u64>,
 }
 
 /// The owner whose value is stored on a majority of the nodes.
@@ -98,7 +100,7 @@ impl LockStatus {
             None => holder(&votes, majority_size(votes.len()))
                 .filter(|holder| !is_ignored(&holder.value)),
         };
-        Self { holder, readers, votes, subscriber_count: None }
+        Self { holder, readers, votes, subscriber_count: None, writer_since: None }
     }
 
     /// Returns the readers of a [shared](crate::LockRequest::shared) lock, starting with the one that expires last. The
@@ -270,6 +272,28 @@ impl LockStatus {
         self.subscriber_count
     }
 
+    /// If a writer is [next in line](crate::guide::using#fairness) for the lock, returns when it began to wait, by its
+    /// own clock but no later than now. New readers are refused meanwhile. A writer is any request that is not
+    /// [shared](crate::LockRequest::shared).
+    ///
+    /// A writer shows once it has waited for 100 ms, unless a reader has waited longer, and for up to 3 seconds after a
+    /// crash. Only a status from [`LockManager::inspect`](crate::LockManager::inspect) has this time, and only if a node
+    /// lets the user read the key that records the oldest waiter.
+    ///
+    /// ```
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// # let manager = LockManager::in_memory();
+    /// if let Some(since) = manager.inspect("schema").await?.writer_waiting_since() {
+    ///     println!("a migration has been waiting for {:?}", since.elapsed().unwrap_or_default());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn writer_waiting_since(&self) -> Option<SystemTime> {
+        Some(UNIX_EPOCH + Duration::from_micros(self.writer_since?.min(clock::wall_micros())))
+    }
+
     /// Returns the state of the key on each node, in the order in which the nodes were configured.
     #[must_use]
     pub fn votes(&self) -> &[NodeVote] {
@@ -416,26 +440,50 @@ impl NodeHealth {
     }
 }
 
-/// Reads the state of a key from every node, using the manager's fencing mode.
+/// Reads the state of a key and its waiting writer from every node, using the manager's fencing mode.
 pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> {
     let key = engine.build_key(key, engine.settings.fencing(engine.settings.unfenced))?;
-    inspect_key(engine, key.into()).await
+    engine.check_runtime()?;
+    let identity = Identity::without_owner(key.into());
+    // Each node's turn is read right after its vote, so that a slow node delays no other, and only if the node reports
+    // that there may be one.
+    let read_node = async |node: usize| {
+        let vote = read_vote(engine, &identity, node).await;
+        if !vote.state.as_ref().is_ok_and(|state| state.has_turn_flag) {
+            return (vote, None);
+        }
+        (vote, engine.quorum.client(node).fetch_writer_turn(&identity.key).await)
+    };
+    let replies = join_all((0..engine.quorum.node_count()).map(read_node)).await;
+    let writer_since = replies.iter().filter_map(|(_, since)| *since).min();
+    let votes = replies.into_iter().map(|(vote, _)| vote).collect();
+    Ok(LockStatus { writer_since, ..status_from_votes(engine, &identity, votes)? })
 }
 
 /// Reads the state of `key` from every node. Fails unless a majority replies.
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
-    let nodes = &engine.quorum;
     let identity = Identity::without_owner(key);
-    let vote = async |node: usize| {
-        let state = match nodes.client(node).execute(&identity, Command::Inspect).await {
-            Ok(Response::Inspected(state)) => Ok(state),
-            Ok(_) => Err(nodes.node(node).unexpected_reply_error()),
-            Err(error) => Err(error),
-        };
-        NodeVote::new(nodes.node(node).name().to_owned(), state)
+    let votes = (0..engine.quorum.node_count()).map(|node| read_vote(engine, &identity, node));
+    status_from_votes(engine, &identity, join_all(votes).await)
+}
+
+async fn read_vote(engine: &Engine, identity: &Identity, node: usize) -> NodeVote {
+    let nodes = &engine.quorum;
+    let state = match nodes.client(node).execute(identity, Command::Inspect).await {
+        Ok(Response::Inspected(state)) => Ok(state),
+        Ok(_) => Err(nodes.node(node).unexpected_reply_error()),
+        Err(error) => Err(error),
     };
-    let votes = join_all((0..nodes.node_count()).map(vote)).await;
+    NodeVote::new(nodes.node(node).name().to_owned(), state)
+}
+
+/// Combines the votes of all nodes. Fails unless a majority has replied.
+fn status_from_votes(
+    engine: &Engine,
+    identity: &Identity,
+    votes: Vec<NodeVote>,
+) -> Result<LockStatus> {
     let errors = votes.iter().filter_map(|vote| vote.error().cloned()).collect();
     check_majority(engine, errors, &identity.key.name)?;
     // An attempt of this manager may have set the key without getting the lock: it is still in flight, or it failed and
@@ -516,6 +564,7 @@ mod tests {
                 attempt_id: id,
                 is_held: false,
                 has_ended: false,
+                has_turn_flag: false,
             }),
         )
     }

@@ -40,6 +40,7 @@ fn reader_vote(vote: &NodeVote, owner: &OwnerToken, expires_in: Option<Duration>
         attempt_id: AttemptId::EMPTY,
         is_held: false,
         has_ended: false,
+        has_turn_flag: false,
     });
     NodeVote::new(vote.node.clone(), state)
 }

@@ -253,8 +253,13 @@ mod tests {
                 source,
             })
         };
-        let held =
-            Error::AlreadyHeld { key: key(), retry_after: None, holder: None, is_done: false };
+        let held = Error::AlreadyHeld {
+            key: key(),
+            retry_after: None,
+            holder: None,
+            is_done: false,
+            yielded_to: None,
+        };
         assert!(matches!(after_waiting(held), Ok(Once::Running { .. })));
         let nodes = Vec::new();
         let outage = Error::Unavailable { key: key(), needed: 2, reached: 1, nodes, unheard: 0 };

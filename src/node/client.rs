@@ -228,6 +228,14 @@ impl NodeClient {
         }
     }
 
+    /// If a writer has the turn for `key`, returns when its request began, in microseconds. Errors count as no turn.
+    pub(crate) async fn fetch_writer_turn(&self, key: &Key) -> Option<u64> {
+        match &self.backend {
+            Backend::Redis(connection, _) => read::fetch_writer_turn(connection, key).await,
+            Backend::Memory(client) => client.fetch_writer_turn(key).await,
+        }
+    }
+
     /// Returns the number of subscribers to each lock's release channel, if the node can report it.
     pub(crate) async fn fetch_subscriber_counts(&self, keys: &[Key]) -> Option<Vec<u64>> {
         match &self.backend {

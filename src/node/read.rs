@@ -1,6 +1,5 @@
-//! Read-only queries that cover many keys: searching for locks with `SCAN`, reading values and TTLs in batches, and
-//! counting the subscribers of release channels. The lock scripts cannot serve these reads, because they handle one key
-//! each.
+//! Read-only queries that the lock scripts cannot serve: searching for locks with `SCAN`, reading values and TTLs in
+//! batches, reading a turn, and counting the subscribers of release channels.
 //!
 //! The value of a lock's key is its *owner token*. If the key stays in place after its release, the value is prefixed
 //! with a *mark* that gives the reason.
@@ -20,7 +19,7 @@ use super::{info::is_key_error, memory::Store};
 use crate::{
     connection::ManagedConnection,
     error::NodeError,
-    protocol::error::Failure,
+    protocol::{decode::decode_writer_turn, error::Failure},
     types::{
         SmallList,
         key::{FencingConfig, Key},
@@ -275,6 +274,13 @@ fn decode_peek(reply: Result<Value, Failure>) -> Peek {
 
 fn is_mget_rejected(failure: &Failure) -> bool {
     matches!(failure.code(), Some("NOPERM" | "CROSSSLOT" | "ERR"))
+}
+
+/// If a writer has the turn for `key`, returns when its request began. Unlike a script with three keys, a plain `GET`
+/// works whichever slot the turn key is in, and while that slot migrates.
+pub(super) async fn fetch_writer_turn(connection: &ManagedConnection, key: &Key) -> Option<u64> {
+    let get = cmd("GET").arg(key.turn_name()?).take();
+    decode_writer_turn(&connection.query_at(None, get).await.ok()?)
 }
 
 /// Returns the number of subscribers (waiters and election observers) of each lock's release channel, with one command.

@@ -124,7 +124,12 @@ fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -
 
 /// Decodes the fields of an inspect.lua reply that follow the reply code.
 fn decode_key_state(fields: &[Value]) -> Option<Response> {
-    let [value, Value::Int(pttl), token, id, state] = fields else { return None };
+    let [value, Value::Int(pttl), token, id, state, turn_flag @ ..] = fields else { return None };
+    let has_turn_flag = match turn_flag {
+        [] => false,
+        [_] => true,
+        _ => return None,
+    };
     let value = OwnerToken::from_stored(decode_bytes(value)?);
     Some(Response::Inspected(KeyState {
         value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
@@ -133,7 +138,14 @@ fn decode_key_state(fields: &[Value]) -> Option<Response> {
         attempt_id: AttemptId::parse(std::str::from_utf8(decode_bytes(id)?).ok()?)?,
         is_held: decode_bytes(state)? == b"h",
         has_ended: decode_bytes(state)? == b"x",
+        has_turn_flag,
     }))
+}
+
+/// Decodes the value of a turn key. If a writer has the turn, returns when its request began, in microseconds.
+pub(crate) fn decode_writer_turn(value: &Value) -> Option<u64> {
+    let since = decode_bytes(value)?.strip_suffix(b"w")?;
+    str::from_utf8(since).ok().filter(|since| !since.starts_with('+'))?.parse().ok()
 }
 
 fn decode_number(value: &Value) -> Option<u64> {

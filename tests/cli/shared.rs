@@ -10,7 +10,7 @@ use crate::terminal::Session;
 use crate::workdir::WorkDir;
 
 const SERVER_COUNTS: [usize; 2] = [1, 3];
-const READER_REFUSAL: &str = "a writer came first, or there are too many readers";
+const READER_REFUSAL: &str = "a writer is waiting";
 
 /// A `redlatch run` that holds the lock `k` until it is stopped.
 struct Job {
@@ -136,7 +136,37 @@ async fn reader_behind_waiting_writer_does_not_blame_a_holder() {
         run_on(&servers, &["run", "-s", "-n", "k", "true"])
             .await
             .assert_code(75)
-            .assert_stderr("k: it is free now, but another process held it or had waited longer");
+            .assert_stderr("did not acquire k: a writer is waiting");
+    }
+}
+
+#[tokio::test]
+async fn writer_behind_older_request_does_not_blame_a_holder() {
+    let servers = [Server::start()];
+    // The first refusal cuts the turn to 300 ms, so a slow run can get the lock.
+    eventually("a writer times out behind the turn", async || {
+        servers[0].command(&["SET", "{k}:fence", "05", "EX", "600"]);
+        servers[0].command(&["SET", "{k}:{next}:fence", "1r", "EX", "600"]);
+        let ended = run_on(&servers, &["run", "--wait", "100ms", "k", "true"]).await;
+        ended.code == 75 && ended.err.contains("did not acquire k: an older request is waiting")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn inspect_shows_waiting_writer() {
+    for servers in SERVER_COUNTS.map(Server::start_many) {
+        store_readers(&servers, &OwnerToken::random(), &[("anna", 600)]);
+        assert_eq!(inspect_json(&servers).await.get("writer_waiting_since"), Some(&json!(null)));
+        for server in &servers {
+            server.command(&["SET", "{k}:fence", "05", "EX", "600"]);
+            server.command(&["SET", "{k}:{next}:fence", "1700000000000000w", "EX", "600"]);
+        }
+        assert_eq!(inspect_json(&servers).await["writer_waiting_since"], "2023-11-14T22:13:20Z");
+        let line = "\n  a writer has been waiting since ";
+        run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(line);
+        servers.iter().for_each(|server| server.del("k"));
+        run_on(&servers, &["inspect", "k"]).await.assert_code(1).assert_stdout(line);
     }
 }
 

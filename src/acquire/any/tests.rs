@@ -113,7 +113,8 @@ async fn scan_reports_held_if_no_majority_is_free() {
 
 fn held(key: &str, secs: u64, health: QuorumHealth) -> AttemptError {
     let (key, retry_after) = (key.to_owned(), Some(Duration::from_secs(secs)));
-    let error = Error::AlreadyHeld { key, retry_after, holder: None, is_done: false };
+    let error =
+        Error::AlreadyHeld { key, retry_after, holder: None, is_done: false, yielded_to: None };
     AttemptError { health, ..error.into() }
 }
 

@@ -20,6 +20,7 @@ use crate::{
         command::{Command, Precedence, TouchMode},
         fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
+        tally::NodeRefusal,
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -29,7 +30,7 @@ use crate::{
         outage::QuorumHealth,
         quorum::Quorum,
     },
-    error::{Error, Result},
+    error::{Error, Result, Waiter},
     metrics::Label,
     rt::clock,
     types::{attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken},
@@ -351,7 +352,13 @@ impl<'a> Voting<'a> {
                 || self.spec.join_existing && refusals.has_same_owner();
             let key = self.claim.key().to_owned();
             let is_done = refusals.is_done();
-            let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
+            // A reader never yields to another reader.
+            let waiter =
+                if self.spec.key.is_shared { Waiter::Writer } else { Waiter::OlderRequest };
+            let is_behind_turn =
+                blocker.map_or_else(|| refusals.has_yielded(), NodeRefusal::is_turn);
+            let yielded_to = (is_behind_turn && !is_done).then_some(waiter);
+            let error = Error::AlreadyHeld { key, retry_after, holder, is_done, yielded_to };
             AttemptError {
                 error,
                 hints: Hints {

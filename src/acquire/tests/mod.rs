@@ -229,6 +229,7 @@ fn held(expires_in: Duration) -> Error {
         retry_after: Some(expires_in),
         holder: None,
         is_done: false,
+        yielded_to: None,
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicI32, Ordering},
 };
 
-use redlatch::Error;
+use redlatch::{Error, Waiter};
 use rustix::process::Signal;
 
 use crate::{output::format, process::signals::TERMINATING};
@@ -121,14 +121,27 @@ impl Failure {
 
     /// Whether a majority of the nodes answered, but did not agree.
     pub(crate) fn is_disagreement(&self) -> bool {
-        let Self::Lock(error) = self else { return false };
+        matches!(self.last_cause(), Some(Error::Unavailable { needed, reached, .. }) if reached >= needed)
+    }
+
+    /// The waiter to which the last attempt had to yield, if any.
+    pub(crate) fn yielded_to(&self) -> Option<Waiter> {
+        match self.last_cause()? {
+            Error::AlreadyHeld { yielded_to, .. } => *yielded_to,
+            _ => None,
+        }
+    }
+
+    /// The library's error, or that of the last attempt if an acquire gave up.
+    fn last_cause(&self) -> Option<&Error> {
+        let Self::Lock(error) = self else { return None };
         let mut last_cause = error;
         while let Error::WaitTimeout { source, .. } | Error::RetriesExhausted { source, .. } =
             last_cause
         {
             last_cause = source;
         }
-        matches!(last_cause, Error::Unavailable { needed, reached, .. } if reached >= needed)
+        Some(last_cause)
     }
 
     /// The key of the lock that the error concerns, if any.

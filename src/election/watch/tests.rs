@@ -49,6 +49,7 @@ fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
         attempt_id: AttemptId::EMPTY,
         is_held: true,
         has_ended: false,
+        has_turn_flag: false,
     };
     NodeVote::new("a:1".to_owned(), Ok(state))
 }

@@ -115,6 +115,10 @@ impl MemoryClient {
         self.run_with_faults(|| Ok(self.store.get_all(keys).into_iter().map(ttl).collect())).await
     }
 
+    pub(crate) async fn fetch_writer_turn(&self, key: &Key) -> Option<u64> {
+        self.run_with_faults(|| Ok(self.store.writer_turn(key))).await.ok()?
+    }
+
     pub(crate) fn subscribe(&self, key: &Arc<Key>) -> MemorySubscription {
         self.store.subscribe(self.index, key, &self.on_notice)
     }

@@ -163,6 +163,11 @@ impl Store {
         keys.iter().map(|key| keyspace.get(key.lock_name(), now)).collect()
     }
 
+    /// If a writer has the turn for `key`, returns when its request began.
+    fn writer_turn(&self, key: &Key) -> Option<u64> {
+        lock(&self.contents).keyspace.writer_turn(key.lock_name(), Instant::now())
+    }
+
     /// Returns the names of all locks that match `pattern`.
     pub(super) fn matching_keys(&self, pattern: &str) -> Vec<String> {
         let keyspace = &lock(&self.contents).keyspace;

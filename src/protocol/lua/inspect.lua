@@ -3,7 +3,8 @@
 -- KEYS: lock, fence (absent for an unfenced lock)
 -- ARGV: request ID
 --
--- Reply: {request ID, INSPECTED, value or '', pttl, counter, attempt ID, state}. The pttl is -2 if there is no lock.
+-- Reply: {request ID, INSPECTED, value or '', pttl, counter, attempt ID, state, [flag]}. The pttl is -2 if there is no
+-- lock. The flag is present if a waiter may have the turn; see turn.lua.
 
 local INSPECTED = 4
 -- See acquire.lua.
@@ -15,4 +16,6 @@ local lock_key, fence_key = KEYS[1], KEYS[2]
 local fence = fence_key and redis.call('GET', fence_key) or '0'
 local counter, id, state = string.match(fence .. ' ', FENCE_PATTERN)
 local value = redis.call('GET', lock_key) or ''
-return {request_id, INSPECTED, value, redis.call('PTTL', lock_key), tonumber(counter), id, state}
+-- A nil flag ends the array.
+local turn_flag = string.match(fence, '^(0)%d')
+return {request_id, INSPECTED, value, redis.call('PTTL', lock_key), tonumber(counter), id, state, turn_flag}

@@ -6,3 +6,4 @@ mod outage;
 mod queue;
 mod short_outages;
 mod turn_key;
+mod yielding;

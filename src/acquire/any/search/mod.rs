@@ -185,13 +185,15 @@ impl<'a> SlotSearch<'a> {
             }
             Err(failure) => failure,
         };
-        if let Error::AlreadyHeld { key, retry_after, holder, is_done } = &failure.error {
+        if let Error::AlreadyHeld { key, retry_after, holder, is_done, yielded_to } = &failure.error
+        {
             if !failure.health.is_outage() {
                 self.last_held_error = Some(Error::AlreadyHeld {
                     key: key.clone(),
                     retry_after: *retry_after,
                     holder: holder.clone(),
                     is_done: *is_done,
+                    yielded_to: *yielded_to,
                 });
             }
             let expires_at = retry_after.and_then(|ttl| Instant::now().checked_add(ttl));
@@ -324,7 +326,7 @@ impl<'a> SlotSearch<'a> {
         let holder = value.and_then(OwnerToken::holder).map(str::to_owned);
         let is_done = value.and_then(OwnerToken::mark) == Some(Mark::Done);
         let key = self.keys[index].name.to_string();
-        let error = Error::AlreadyHeld { key, retry_after, holder, is_done };
+        let error = Error::AlreadyHeld { key, retry_after, holder, is_done, yielded_to: None };
         AttemptError { health, ..error.into() }
     }
 }

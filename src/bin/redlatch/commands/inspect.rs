@@ -13,7 +13,7 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{error_chain, millis, printable, short_duration},
+        format::{Timestamp, error_chain, millis, printable, short_duration},
         holder::{self, HoldState, HolderInfo},
         readers::{self, ReaderInfo},
     },
@@ -49,6 +49,8 @@ pub(super) struct LockReport {
     /// The current holder. All its fields are empty if the lock is free.
     holding: HolderInfo,
     fencing_token: Option<u64>,
+    /// When the writer that is next in line began to wait.
+    writer_waiting_since: Option<Timestamp>,
     /// The state of the lock on each node.
     votes: Vec<VoteReport>,
     /// The held permits, if the key is the name of a semaphore.
@@ -84,6 +86,7 @@ impl LockReport {
             held: status.is_held(),
             holding: HolderInfo::from_status(status).unwrap_or_default(),
             fencing_token: holder::fencing_token(status),
+            writer_waiting_since: status.writer_waiting_since().map(Timestamp),
             votes: status
                 .votes()
                 .iter()
@@ -170,6 +173,9 @@ impl Display for LockReport {
         }
         if !self.permits.is_empty() {
             return self.permits.iter().try_for_each(|permit| write!(f, "\n  {permit}"));
+        }
+        if let Some(since) = self.writer_waiting_since {
+            write!(f, "\n  a writer has been waiting since {since}")?;
         }
         write_readers(f, &self.holding.readers)?;
         let width = self.votes.iter().map(|vote| vote.node.len()).max().unwrap_or_default();

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlatch::{LockGuard, LockManager, LockStatus};
+use redlatch::{LockGuard, LockManager, LockStatus, Waiter};
 use tokio::{
     select,
     time::{Instant, sleep},
@@ -18,7 +18,7 @@ use crate::{
     args::{Options, Run},
     exit::{self, Failure},
     output::{
-        event::{Event, READER_REFUSAL},
+        event::{Event, reader_refusal},
         format,
         holder::HolderInfo,
         reporter::Reporter,
@@ -62,11 +62,15 @@ pub(super) async fn run(
             // For a semaphore, the error's key is that of the permit that expires first.
             let key = failure.key().unwrap_or(&run.key);
             let message = failure_message(&failure, key, manager).await;
-            report_not_acquired(&run, key, failure.code(), message, manager, reporter).await
+            if failure.code() != exit::HELD {
+                reporter.emit(&Event::failed(message, failure.code()));
+                return failure.code();
+            }
+            report_not_acquired(&run, key, failure.yielded_to(), message, manager, reporter).await
         }
         Err(NotAcquired::RunningElsewhere) => {
             let message = format!("{} is running elsewhere", format::printable(&run.key));
-            report_not_acquired(&run, &run.key, exit::HELD, message, manager, reporter).await
+            report_not_acquired(&run, &run.key, None, message, manager, reporter).await
         }
         Err(NotAcquired::MarkedDone(holder)) => {
             let message = already_done_message(&run.key, &holder);
@@ -221,23 +225,20 @@ async fn failure_message(failure: &Failure, key: &str, manager: &LockManager) ->
     failure.to_string()
 }
 
-/// Reports a failed acquire, with the current holder if the lock is held. Returns the exit code.
+/// Reports a refused acquire, with the current holder if the lock is held. Returns the exit code.
 async fn report_not_acquired(
     run: &Run,
     key: &str,
-    code: u8,
+    yielded_to: Option<Waiter>,
     message: String,
     manager: &LockManager,
     reporter: &Reporter,
 ) -> u8 {
-    if code != exit::HELD {
-        reporter.emit(&Event::failed(message, code));
-        return code;
-    }
     let status = manager.inspect(key).await.ok();
     let holder = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
-    let message =
-        status.and_then(|status| refusal_message(run, key, &status, &holder)).unwrap_or(message);
+    let message = status
+        .and_then(|status| refusal_message(run, key, yielded_to, &status, &holder))
+        .unwrap_or(message);
     reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding: holder, message });
     run.conflict_exit_code
 }
@@ -246,16 +247,20 @@ async fn report_not_acquired(
 fn refusal_message(
     run: &Run,
     key: &str,
+    yielded_to: Option<Waiter>,
     status: &LockStatus,
     holder: &HolderInfo,
 ) -> Option<String> {
     let name = format::printable(key);
-    // A writer that does not wait, and a request for a permit, take a free lock even if others are waiting for it.
-    let yields_to_waiters = run.shared || run.wait.is_some() && run.permits.is_none();
+    // A writer that does not wait takes a free lock even if others are waiting for it.
+    let yields_to_waiters = run.shared || run.wait.is_some();
     if holder.done {
         Some(already_done_message(key, holder))
+    } else if let Some(waiter) = yielded_to {
+        let readers = holder.is_shared().then(|| format!(", {}", holder.summary()));
+        Some(format!("did not acquire {name}{}: {waiter} is waiting", readers.unwrap_or_default()))
     } else if holder.is_shared() && run.shared {
-        Some(format!("did not acquire {name}, {}: {READER_REFUSAL}", holder.summary()))
+        Some(format!("did not acquire {name}, {}: {}", holder.summary(), reader_refusal(status)))
     } else if holder.is_shared() {
         Some(format!("did not acquire {name}, {holder}"))
     } else if yields_to_waiters && status.votes().iter().all(|vote| vote.owner_token().is_none()) {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use redlatch::LockStatus;
 use serde::Serialize;
 
 use super::{
@@ -16,20 +17,25 @@ use super::{
 };
 use crate::commands::doctor::SharedSettings;
 
-/// Why a reader does not get a lock that only readers hold. The library's error does not distinguish the two causes.
-pub(crate) const READER_REFUSAL: &str = "a writer came first, or there are too many readers";
+/// Why a reader does not get a lock that only readers hold, according to the lock's `status`.
+pub(crate) fn reader_refusal(status: &LockStatus) -> &'static str {
+    match status.writer_waiting_since() {
+        Some(_) => "a writer is waiting",
+        None => "a writer came first, or there are too many readers",
+    }
+}
 
 /// An event. In JSON, the `event` field holds the name of the variant.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(crate) enum Event {
-    /// Another owner holds the lock. `is_reader` is `true` if this process waits for a shared lock.
+    /// Another owner holds the lock. `reader_refusal` is set if this process is a reader, and so are the holders.
     Waiting {
         key: String,
         #[serde(flatten)]
         holding: HolderInfo,
         #[serde(skip)]
-        is_reader: bool,
+        reader_refusal: Option<&'static str>,
     },
     /// Too few servers are reachable. The wait continues.
     Unreachable { key: String, message: String },
@@ -147,8 +153,8 @@ impl Event {
 impl Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waiting { key, holding, is_reader: true } if holding.is_shared() => {
-                write!(f, "waiting for {}, {}: {READER_REFUSAL}", printable(key), holding.summary())
+            Self::Waiting { key, holding, reader_refusal: Some(reason) } => {
+                write!(f, "waiting for {}, {}: {reason}", printable(key), holding.summary())
             }
             Self::Waiting { key, holding, .. } => {
                 write!(f, "waiting for {}, {holding}", printable(key))

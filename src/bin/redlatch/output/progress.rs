@@ -14,7 +14,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{event::Event, format, holder::HolderInfo, reporter::Reporter};
+use super::{
+    event::{Event, reader_refusal},
+    format,
+    holder::HolderInfo,
+    reporter::Reporter,
+};
 
 /// Waits shorter than this are not reported.
 const INITIAL_DELAY: Duration = Duration::from_millis(300);
@@ -50,6 +55,8 @@ pub(crate) struct Progress<'a> {
 struct Blocker {
     key: String,
     holder: HolderInfo,
+    /// Why this process cannot join the holders, if it is a reader like them.
+    reader_refusal: Option<&'static str>,
     /// `None` if the key has no expiry.
     expires_at: Option<Instant>,
 }
@@ -106,14 +113,14 @@ impl<'a> Progress<'a> {
                 });
                 if !is_repeat && !self.reporter.has_status_line() {
                     last_report = Some((summary, polled_at));
-                    self.reporter.emit(&blocker.event(self.is_reader));
+                    self.reporter.emit(&blocker.event());
                 }
             }
             while polled_at.elapsed() < POLL_INTERVAL {
                 outage.update(self);
                 if self.reporter.has_status_line() {
                     let waited = format::short_duration(started_at.elapsed());
-                    let event = current.as_ref().map(|current| current.event(self.is_reader));
+                    let event = current.as_ref().map(Blocker::event);
                     let line = event.map(|event| format!("{event} (waited {waited})"));
                     self.reporter.set_status_line(line);
                 }
@@ -125,11 +132,14 @@ impl<'a> Progress<'a> {
     /// The held key that expires first. Errors are ignored here, because the acquire itself reports them.
     async fn first_to_expire(&self) -> Option<Blocker> {
         let inspect = async |key: &String| {
-            let holder = HolderInfo::from_status(&self.manager.inspect(key).await.ok()?)?;
+            let status = self.manager.inspect(key).await.ok()?;
+            let holder = HolderInfo::from_status(&status)?;
             let remaining = holder.expires_in_ms.map(Duration::from_millis);
             Some(Blocker {
                 key: key.clone(),
                 expires_at: remaining.map(|remaining| Instant::now() + remaining),
+                reader_refusal: (self.is_reader && holder.is_shared())
+                    .then(|| reader_refusal(&status)),
                 holder,
             })
         };
@@ -145,12 +155,16 @@ impl Drop for Progress<'_> {
 }
 
 impl Blocker {
-    fn event(&self, is_reader: bool) -> Event {
+    fn event(&self) -> Event {
         let remaining =
             self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
         let mut holder = self.holder.clone();
         holder.expires_in_ms = remaining.map(format::millis);
-        Event::Waiting { key: self.key.clone(), holding: holder, is_reader }
+        Event::Waiting {
+            key: self.key.clone(),
+            holding: holder,
+            reader_refusal: self.reader_refusal,
+        }
     }
 }
 

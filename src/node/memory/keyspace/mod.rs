@@ -318,6 +318,7 @@ impl Keyspace {
             attempt_id: fence.id,
             is_held: !fence.id.is_empty() && fence.state == AttemptState::Held,
             has_ended: !fence.id.is_empty() && fence.state == AttemptState::Ended,
+            has_turn_flag: fence.has_turn_flag,
         }
     }
 

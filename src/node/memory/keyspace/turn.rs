@@ -80,6 +80,12 @@ impl Keyspace {
         had_turn
     }
 
+    /// If a writer has the turn for `lock`, returns when its request began.
+    pub(crate) fn writer_turn(&self, lock: &str, now: Instant) -> Option<u64> {
+        let turn = self.turns.0.get(lock).filter(|turn| turn.expiry > now && !turn.is_reader)?;
+        Some(turn.since)
+    }
+
     fn set_turn_flag(&mut self, target: LockTarget<'_>, has_turn_flag: bool) {
         if let Some((fence, _)) = self.fence_mut(target) {
             fence.has_turn_flag = has_turn_flag;
