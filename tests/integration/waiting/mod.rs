@@ -7,3 +7,5 @@ mod hand_over;
 mod outage;
 mod queue;
 mod short_outages;
+mod turn_key;
+mod yielding;
