@@ -74,7 +74,7 @@ pub(super) async fn attempt_retrying_splits(
     loop {
         let retry = match attempt_key_or_group(engine, spec, group, *params, &mut turns).await {
             Ok(claim_guard) => return Ok(claim_guard),
-            Err(failure) => retries.on_failure(failure)?,
+            Err(failure) => retries.on_failure(failure).map_err(|failure| *failure)?,
         };
         sleep_until(retry.due).await;
         spec.skipped_nodes = retry.skipped_nodes;
@@ -108,7 +108,7 @@ pub(crate) async fn try_acquire_all(
                 sleep_until(retry.due).await;
             }
             Err(failure) => {
-                outcomes.insert(0, Err(failure));
+                outcomes.insert(0, Err(*failure));
                 break outcomes;
             }
         }
@@ -174,7 +174,7 @@ impl SplitRetries {
     }
 
     /// Returns the next attempt, or the failure that ends the request.
-    fn on_failure(&mut self, failure: AttemptError) -> Result<NextAttempt, AttemptError> {
+    fn on_failure(&mut self, failure: AttemptError) -> Result<NextAttempt, Box<AttemptError>> {
         let now = Instant::now();
         let deadline = self.deadline.into_iter().fold(now + self.timeout, Instant::min);
         self.deadline = Some(deadline);
@@ -189,7 +189,7 @@ impl SplitRetries {
         let earlier = self.reported_failure.take().filter(|_| is_inconclusive);
         let failure = earlier.unwrap_or_else(|| failure.into());
         if !is_split || due >= deadline {
-            return Err(*failure);
+            return Err(failure);
         }
         self.reported_failure = Some(failure);
         self.attempt_started = due;

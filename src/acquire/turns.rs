@@ -86,7 +86,7 @@ impl RequestedTurns {
         let is_request = matches!(spec.precedence, Precedence::Request { .. });
         match (outcome, self.position(&spec.key).filter(|_| is_request)) {
             (Ok(claim_guard), Some(index)) => {
-                self.entries.remove(index).guard.finish(claim_guard.claim())
+                self.entries.remove(index).guard.finish(claim_guard.claim());
             }
             (Err(failure), Some(index)) => self.entries[index].has_turn = failure.hints.has_turn,
             (_, None) => {}

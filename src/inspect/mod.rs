@@ -538,7 +538,7 @@ fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
     let majority_token =
         tokens.iter().find(|token| tokens.iter().filter(|t| t == token).count() >= majority_size);
     let fencing_token =
-        marked_token.or(majority_token.copied()).or_else(|| tokens.iter().max().copied());
+        marked_token.or_else(|| majority_token.copied()).or_else(|| tokens.iter().max().copied());
     let owner_token = value.unmarked().unwrap_or_else(|| value.clone());
     Some(Holder {
         stamp: fencing_token.and_then(|token| owner_token.stamp(token)),

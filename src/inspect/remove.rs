@@ -152,7 +152,7 @@ fn attempt_ids_to_release(
 async fn release_on_nodes(
     engine: &Engine,
     status: &LockStatus,
-    identity_on: impl Fn(usize) -> Identity,
+    identity_on: impl Fn(usize) -> Identity + Send + Sync,
     release_id: u64,
 ) -> Result<()> {
     let release = Command::Release { release_id: Some(release_id), keep_marked: None };

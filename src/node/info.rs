@@ -89,7 +89,7 @@ impl InfoRequest<'_> {
         let keys = [key.lock_name(), key.fence_name(), turn.as_deref().unwrap_or_default()];
         let mut reply = check(if turn.is_some() { &keys } else { &keys[..1] }).await?;
         let turn_key_error =
-            turn.as_ref().and(reply.as_ref().err()).and_then(Failure::turn_key_error);
+            turn.as_ref().and_then(|_| reply.as_ref().err()).and_then(Failure::turn_key_error);
         if turn_key_error.is_some() {
             reply = check(&keys[..2]).await?;
         }

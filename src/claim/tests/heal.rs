@@ -62,9 +62,9 @@ async fn expired_or_withdrawn_lock_is_not_healed() {
         refuses(&claim, 2);
         assert!(claim.needs_healing());
         if is_withdrawn {
-            claim.withdraw()
+            claim.withdraw();
         } else {
-            advance(VALIDITY).await
+            advance(VALIDITY).await;
         }
         assert!(!claim.needs_healing() && claim.take_nodes_to_heal(1).is_empty());
     }

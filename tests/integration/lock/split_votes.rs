@@ -136,7 +136,7 @@ async fn holder_that_looks_like_split_costs_one_node_timeout_in_memory() {
             let started = tokio::time::Instant::now();
             let error = request(&manager, form).await.unwrap_err();
             assert!(!error.is_contended(), "{form:?}: {error}");
-            let extra = started.elapsed() - first_attempt;
+            let extra = started.elapsed().saturating_sub(first_attempt);
             assert!(extra > secs(1) / 2 && extra <= secs(1), "{form:?}: {extra:?}");
         }
     }
