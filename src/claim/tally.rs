@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::{Error, LossReason, NodeError},
-    types::{SmallList, node_set::NodeSet, validity::majority_size},
+    types::{PerNode, SmallList, node_set::NodeSet, validity::majority_size},
 };
 
 /// Tolerance for nodes reporting TTLs in whole milliseconds.
@@ -116,6 +116,14 @@ impl ClaimState {
     pub(super) fn recount_confirms_quorum_until(&self, deadline: Instant) -> bool {
         let votes = self.count_nodes(|node_state| node_state.vote.valid_until >= Some(deadline));
         2 * votes > self.node_states.len()
+    }
+
+    /// The nodes that have granted the attempt. Those whose reply is outstanding count too.
+    pub(crate) fn nodes_with_possible_vote(&self) -> PerNode<usize> {
+        let may_have_vote = |node_state: &NodeState| {
+            node_state.counter_status().token().is_some() || node_state.is_pending()
+        };
+        (0..self.node_states.len()).filter(|node| may_have_vote(&self.node_states[*node])).collect()
     }
 
     /// The nodes whose latest outcome is a failure.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::PerNode;
 use crate::error::{Error, Result};
 
-const MIN_TTL: Duration = Duration::from_millis(1);
+pub(crate) const MIN_TTL: Duration = Duration::from_millis(1);
 pub(super) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The allowance for clocks that run at different rates: `factor * TTL + floor`.

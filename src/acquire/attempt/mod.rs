@@ -17,7 +17,7 @@ use super::adopt::join;
 use crate::{
     claim::{
         Claim, ClaimState,
-        command::{Command, Precedence, TouchMode},
+        command::{Command, Identity, Precedence, TouchMode},
         fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
         tally::NodeRefusal,
@@ -33,7 +33,9 @@ use crate::{
     error::{Error, Result, Waiter},
     metrics::Label,
     rt::clock,
-    types::{attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken},
+    types::{
+        attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken, validity::MIN_TTL,
+    },
 };
 
 /// How long to wait for the probed node before sending the acquire to the other nodes too.
@@ -154,8 +156,34 @@ impl<'a> Voting<'a> {
         // it may have won a majority and blocked other waiters, so its undo must wake them.
         if outcome.is_err() && !self.is_past_deadline() {
             self.claim.mark_attempt_failed();
+            self.restore_turn();
         }
         outcome
+    }
+
+    /// Takes the turn again on the nodes that have granted this failed attempt, because a grant deletes it. Readers could
+    /// otherwise enter on one node after another, while the writer never has a majority at once.
+    ///
+    /// An acquire that finds the lock held takes the turn, so one with another owner token is sent ahead of the undo. If
+    /// it is granted after all, nobody relies on that lock, and it expires at once.
+    fn restore_turn(&self) {
+        let LockSpec { key, precedence, .. } = self.spec;
+        if !matches!(precedence, Precedence::Request { .. }) || key.is_shared {
+            return;
+        }
+        let identity = Identity {
+            key: key.clone(),
+            owner: OwnerToken::random(),
+            attempt_id: AttemptId::EMPTY,
+        };
+        let acquire = Command::Acquire {
+            ttl: MIN_TTL,
+            proposal: self.proposal.token,
+            precedence: *precedence,
+        };
+        for node in self.claim.read(ClaimState::nodes_with_possible_vote) {
+            drop(self.quorum.client(node).post(&identity, acquire));
+        }
     }
 
     async fn collect_votes(&self, fanout: Fanout) -> Result<(), AttemptError> {

@@ -99,8 +99,8 @@ impl WaitPolicy {
             return Some(Sleep { until: first_due.min(sleep.until), ..sleep });
         }
         let delay = match self.contention {
-            // A retry after the first notice may have reached some nodes before the release did. Its grants have
-            // deleted the turn on those, and no further notice may follow.
+            // A retry after the first notice may have reached some nodes before the release did. No further
+            // notice may follow, and a turn on a free lock ends soon.
             Contention::Backoff(window) => self.back_off(window, Duration::ZERO, random),
             Contention::Idle | Contention::Exhausted => FALLBACK_POLL_INTERVAL,
         };

@@ -56,6 +56,16 @@ async fn readers_that_enter_together_do_not_overtake_older_writer_in_memory() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn writer_has_turn_on_node_that_granted_its_failed_attempt_in_memory() {
+    let nodes = [(); 3].map(|()| Node::in_memory());
+    let lock_on = |nodes: &[Node]| LockManager::quorum(nodes.to_vec()).build().unwrap().lock("k");
+    let _reader = lock_on(&nodes[..2]).shared().await.unwrap();
+    let _writer = tokio::spawn(lock_on(&nodes).acquire());
+    sleep(millis(150)).await;
+    assert!(lock_on(&nodes[2..]).shared().try_acquire().await.unwrap_err().is_contended());
+}
+
 /// Starts workers that each take a permit again right after releasing one, so that no notice can be used in time.
 fn start_looping_workers(
     count: usize,
