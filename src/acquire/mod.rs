@@ -192,7 +192,7 @@ impl Acquire {
                 Step::Acquired(claim_guard) => break claim_guard,
                 Step::Retry(sleep) => sleep,
             };
-            queue_guard.end_admission(self.policy.is_turn_available());
+            queue_guard.end_admission(self.policy.has_foreign_holder());
             let acquired = if may_skip_queue && !queue_guard.is_ready(Event::Head) {
                 Box::pin(self.sleep_behind_head(&queue_guard, seen, sleep, &mut turns)).await?
             } else {
@@ -247,7 +247,10 @@ impl Acquire {
         let Plan { fanout, precedence, deadline } = plan;
         self.spec.precedence = precedence;
         let scan = ScanOptions {
-            is_polling: self.group.is_some() && !self.is_subscribed(),
+            // A retry that counts must see every key.
+            is_polling: self.group.is_some()
+                && !self.is_subscribed()
+                && !self.policy.limits.retry.is_limited(),
             skips_ttls: self.ttl_read_due(started).is_some(),
         };
         let Self { engine, spec, group, .. } = self;
@@ -466,7 +469,9 @@ impl Acquire {
             queue_guard: Some(queue_guard),
             scan: ScanOptions::default(),
         };
-        attempt_key_or_group(&self.engine, &spec, self.group.as_ref(), params, turns).await.ok()
+        let outcome =
+            attempt_key_or_group(&self.engine, &spec, self.group.as_ref(), params, turns).await;
+        outcome.inspect_err(|failure| self.policy.on_turn_request_failed(failure.hints)).ok()
     }
 
     /// Waits for the end of `sleep` or one of its signals. Returns `false` if the wait deadline comes first.

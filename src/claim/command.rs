@@ -93,7 +93,7 @@ pub(crate) enum Command {
     LeaveTurn { since: u64 },
 }
 
-/// How an acquire stands to the *turn*, by which a node lets the oldest waiter take a free lock first.
+/// Whether an acquire requests, yields to or ignores the *turn*, by which a node lets the oldest waiter go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Precedence {
     /// Take a free lock even if a waiter has the turn.

@@ -261,8 +261,8 @@ impl Claim {
         matches!(lock(&self.state).marked_until(), Some((_, Mark::Done)))
     }
 
-    /// Requires another release on `node`, because an undo sent to that node has failed. An *undo* is a copy of the
-    /// release, sent on a replaced connection where an unanswered command may still set the key.
+    /// Requires another release on `node`, because a command may have set the key after the last one: a cluster has
+    /// resent it, or the *undo* has failed, which is a copy of the release on a replaced connection.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
         Wakeups {
             release_progress: lock(&self.state).require_release_retry(node),

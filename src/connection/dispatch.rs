@@ -155,7 +155,11 @@ impl Connection {
         let outcome = outcome.unwrap_or_else(|| self.decode_outcome(claim_cmd.command(), reply));
         // The cluster client resends a command by itself, so this grant may have run after the claim's release.
         let may_follow_release = !self.connection_id.is_single_server
-            && matches!(outcome, Outcome::Replied(Response::Granted { .. }))
+            && claim_cmd.command().may_grant()
+            && matches!(
+                outcome,
+                Outcome::Replied(Response::Granted { .. } | Response::AlreadyOwned { .. })
+            )
             && claim_cmd.claim.is_withdrawn();
         if may_follow_release {
             let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
@@ -200,7 +204,6 @@ impl Connection {
     fn fail_unsent_repeat(&self, claim_cmd: ClaimCommand, deferred: &mut Deferred) {
         let ClaimCommand { claim, round_command, .. } = claim_cmd;
         let node = self.context.index;
-        deferred.claims.push((claim.clone(), claim.require_release_retry(node)));
         let outcome = Outcome::Indeterminate(self.context.error(Failure::Withdrawn));
         let wakeups = claim.record_outcome(node, round_command, self.connection_id, outcome);
         deferred.claims.push((claim, wakeups));

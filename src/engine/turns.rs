@@ -137,10 +137,14 @@ pub(crate) struct TurnGuard {
 }
 
 impl TurnGuard {
-    /// Ends the turn of a request that has become `claim`. A node that granted the lock has deleted the turn itself.
+    /// Ends the turn of a request that has become `claim`. A node that granted the lock has deleted the turn itself,
+    /// except for a cluster during a slot migration, where the acquire was repeated without the turn's key.
     pub(crate) fn finish(self, claim: &Claim) {
         if let Some(turn) = self.turns.take(self.id) {
-            self.turns.leave(&turn, claim.nodes_without_grant());
+            let (quorum, without_grant) = (&self.turns.quorum, claim.nodes_without_grant());
+            let may_have_turn =
+                |node: &usize| without_grant.contains(node) || quorum.node(*node).is_cluster();
+            self.turns.leave(&turn, (0..quorum.node_count()).filter(may_have_turn));
         }
     }
 }

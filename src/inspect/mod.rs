@@ -276,8 +276,9 @@ impl LockStatus {
     /// own clock but no later than now. New readers are refused meanwhile. A writer is any request that is not
     /// [shared](crate::LockRequest::shared).
     ///
-    /// A writer shows once it has waited for 100 ms, unless a reader has waited longer, and for up to 3 seconds after a
-    /// crash. Only a status from [`LockManager::inspect`](crate::LockManager::inspect) has this time, and only if a node
+    /// A writer that takes part in [the order](crate::guide::using#fairness) shows once it has waited for 100 ms, or for about
+    /// 2 s behind an exclusive lock of its own manager. It does not show if a reader has waited longer, and still shows for up to
+    /// 3 seconds after a crash. Only a status from [`LockManager::inspect`](crate::LockManager::inspect) has this time, and only if a node
     /// lets the user read the key that records the oldest waiter.
     ///
     /// ```

@@ -12,7 +12,7 @@ use redis::{
 #[cfg(feature = "cluster")]
 use redis::{
     cluster_async::ClusterConnection,
-    cluster_routing::{RoutingInfo, SingleNodeRoutingInfo},
+    cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr},
 };
 use smallvec::smallvec;
 
@@ -199,7 +199,7 @@ async fn send_pipeline(server: &mut MultiplexedConnection, cmds: SmallList<Cmd>)
     Ok(replies.into_iter().map(Value::extract_error).collect())
 }
 
-/// Completes if an unanswered command for `key` was rejected, and redis-rs is waiting to retry it.
+/// Completes if an unanswered command for `key` was probably rejected, and redis-rs is waiting to retry it.
 ///
 /// redis-rs does not report that, and has no retry setting for a single command. But a server replies in order, so the
 /// reply to a later command for the same key distinguishes a rejection from a slow server.
@@ -210,7 +210,11 @@ async fn detect_backoff(
     node_timeout: Duration,
 ) -> RedisError {
     tokio::time::sleep(MAX_BACKOFF_CHECK_DELAY.min(node_timeout / 4)).await;
-    let reply = cluster.req_packed_command(redis::cmd("PTTL").arg(key)).await;
+    // A pool may be configured to read from replicas.
+    let master = SingleNodeRoutingInfo::SpecificNode(Route::with_key(key, SlotAddr::Master));
+    let mut pttl = redis::cmd("PTTL");
+    pttl.arg(key);
+    let reply = cluster.route_command(pttl, RoutingInfo::SingleNode(master)).await;
     if !matches!(reply, Ok(Value::Int(_))) {
         return std::future::pending().await;
     }

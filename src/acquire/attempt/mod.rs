@@ -428,7 +428,7 @@ pub(crate) struct LockSpec {
     pub(crate) records_outage: bool,
     /// The nodes that the next attempt leaves out, because they failed in the previous one.
     pub(crate) skipped_nodes: NodeSet,
-    /// How the next attempt stands to the waiter that has the turn.
+    /// Whether the next attempt requests, yields to or ignores the turn.
     pub(crate) precedence: Precedence,
     /// The renewal settings, if the request has any.
     pub(crate) renewal: Option<Arc<RenewalConfig>>,

@@ -11,10 +11,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, SLEEP_ENDS_ON, Sleep,
-    WaitPolicy,
+    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, RACING, SLEEP_ENDS_ON,
+    Sleep, WaitPolicy,
 };
-use crate::{acquire::attempt::Fanout, claim::command::Precedence};
+use crate::{
+    acquire::attempt::{Fanout, Hints},
+    claim::command::Precedence,
+};
 
 /// How long a request waits before it requests the turn.
 pub(in crate::acquire) const MIN_WAIT: Duration = Duration::from_millis(100);
@@ -33,19 +36,28 @@ pub(in crate::acquire) struct TurnState {
     pub(super) is_requested: bool,
     /// Whether the last attempt was refused by a lock behind which the nodes give turns.
     is_available: bool,
+    has_foreign_holder: bool,
     /// Since when the waiter has had the turn, according to its last attempt.
     pub(super) taken_at: Option<Instant>,
 }
 
 impl TurnState {
     pub(in crate::acquire) const fn new(since: Option<u64>, is_reader: bool) -> Self {
-        Self { since, is_reader, is_requested: false, is_available: false, taken_at: None }
+        Self {
+            since,
+            is_reader,
+            is_requested: false,
+            is_available: false,
+            has_foreign_holder: false,
+            taken_at: None,
+        }
     }
 
     pub(super) fn record(&mut self, failure: &FailedAttempt) {
         self.is_requested |= matches!(failure.precedence, Precedence::Request { .. });
         self.is_available = matches!(failure.cause, Cause::Held { .. })
             && (!failure.hints.has_foreign_holder || failure.hints.has_turn);
+        self.has_foreign_holder = failure.hints.has_foreign_holder;
         self.taken_at = failure.hints.has_turn.then(|| self.taken_at.unwrap_or(failure.started));
     }
 }
@@ -61,12 +73,12 @@ impl Plan {
 }
 
 impl WaitPolicy {
-    /// Whether the last attempt was refused by a holder that takes part in the order, or by a turn.
-    pub(in crate::acquire) const fn is_turn_available(&self) -> bool {
-        self.turn.is_available
+    /// Whether the last attempt was refused by another library's lock or by a full list of readers.
+    pub(in crate::acquire) const fn has_foreign_holder(&self) -> bool {
+        self.turn.has_foreign_holder
     }
 
-    /// How the next attempt stands to the waiter that has the turn.
+    /// Whether the next attempt requests, yields to or ignores the turn.
     pub(super) fn precedence(&self, env: &Env) -> Precedence {
         let Some(since) = self.turn.since else { return Precedence::Ignore };
         let is_past_deadline = self.wait_deadline().is_some_and(|deadline| deadline <= env.now);
@@ -114,6 +126,14 @@ impl WaitPolicy {
         self.turn.is_requested = true;
         let (fanout, deadline) = (Fanout::AllWithHealth, self.attempt_deadline(env));
         Some(Plan { fanout, precedence: Precedence::Request { since }, deadline })
+    }
+
+    /// Starts the back-off if such an attempt shows that the lock may be free. No notice follows a split vote, or the
+    /// end of a dead waiter's turn.
+    pub(in crate::acquire) fn on_turn_request_failed(&mut self, hints: Hints) {
+        if (hints.retry_soon || hints.has_yielded) && self.contention == Contention::Idle {
+            self.contention = RACING;
+        }
     }
 
     /// The longest that a waiter with unlimited retries may sleep behind a holder, because of the turn.

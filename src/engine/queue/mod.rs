@@ -469,14 +469,14 @@ impl QueueGuard {
 
     /// Makes an admitted reader wait for the head again, after its attempt has failed.
     ///
-    /// If the cause was neither a writer nor a turn, the list of readers may be full. The batches then start small and
-    /// double, or each reader that leaves would make all waiting ones try again.
-    pub(crate) fn end_admission(&self, is_behind_writer: bool) {
+    /// If the list of readers may be full, the next batches start small and double. Otherwise
+    /// each reader that leaves would make all waiting ones try again.
+    pub(crate) fn end_admission(&self, is_list_full: bool) {
         if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
             && let Some(position) = queue.position(self.waiter_id)
         {
             let was_admitted = mem::take(&mut queue.waiters[position].is_admitted);
-            if was_admitted && !is_behind_writer {
+            if was_admitted && is_list_full {
                 queue.admission_limit = Some(0);
             }
         }

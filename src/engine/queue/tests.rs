@@ -373,12 +373,12 @@ fn admission_starts_small_after_list_of_readers_was_full() {
         [Arc::new(Key::new("", "k".into(), FencingConfig::default()).unwrap().into_shared())],
     );
     let mut waiters: VecDeque<_> = (0..20).map(|_| enqueue(&queues, &reader)).collect();
-    let mut enter_and_refuse_batch = |is_behind_writer| {
+    let mut enter_and_refuse_batch = |is_list_full| {
         waiters.pop_front().unwrap().leave_as_reader();
         let ready_count = waiters.iter().filter(|waiter| waiter.is_ready(Event::Head)).count();
-        waiters.iter().for_each(|waiter| waiter.end_admission(is_behind_writer));
+        waiters.iter().for_each(|waiter| waiter.end_admission(is_list_full));
         ready_count
     };
-    let ready_counts = [true, false, true, true, true, true].map(&mut enter_and_refuse_batch);
+    let ready_counts = [false, true, false, false, false, false].map(&mut enter_and_refuse_batch);
     assert_eq!(ready_counts, [19, 18, 1, 1, 3, 7]);
 }

@@ -249,3 +249,19 @@ async fn key_of_chosen_owner_does_not_stop_renewal_of_turn_on_other_key_in_memor
     sleep(millis(5)).await;
     drop(fixture.manager().lock_any(["a", "b"]).wait_timeout(secs(11)).await.unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiter_with_long_delay_gets_free_lock_when_turn_of_dead_waiter_ends_in_memory() {
+    let fixture = Fixture::in_memory(1);
+    fixture.manager().lock("k").ttl(millis(400)).await.unwrap().forget();
+    let mut dead = Box::pin(fixture.manager().lock("k").acquire());
+    assert!(timeout(millis(200), &mut dead).await.is_err());
+    sleep(millis(250)).await;
+    let retry = Retry::jittered(secs(60), Duration::ZERO).max_retries(3);
+    drop(
+        timeout(secs(1), fixture.manager().lock("k").retry(retry).acquire())
+            .await
+            .unwrap()
+            .unwrap(),
+    );
+}

@@ -346,7 +346,13 @@ impl<'a> SlotSearch<'a> {
     fn begin_scan(&self) -> Vec<usize> {
         let with_turn: Vec<usize> = self.indices_with_turn().collect();
         let is_recent = self.slots.last_scan_age().is_some_and(|age| age < MIN_POLL_SCAN_INTERVAL);
-        if self.params.scan.is_polling && is_recent && !with_turn.is_empty() {
+        let has_expired = || {
+            self.slots
+                .earliest_expiry()
+                .and_then(|(_, _, expiry)| expiry)
+                .is_some_and(|expiry| expiry <= Instant::now())
+        };
+        if self.params.scan.is_polling && is_recent && !with_turn.is_empty() && !has_expired() {
             return with_turn;
         }
         self.slots.begin_scan();
