@@ -69,7 +69,8 @@ pub(super) async fn attempt_retrying_splits(
     params: &mut AttemptParams<'_>,
 ) -> Result<ClaimGuard, AttemptError> {
     let mut retries = SplitRetries::new(engine, params.deadline);
-    spec.must_identify_split = true;
+    // The search of a group goes on with a scan, which waits for the nodes anyway.
+    spec.must_identify_split = group.is_none();
     let mut turns = RequestedTurns::new(retries.attempt_started);
     loop {
         let retry = match attempt_key_or_group(engine, spec, group, *params, &mut turns).await {

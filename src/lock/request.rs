@@ -192,7 +192,7 @@ impl LockRequest {
     /// [reader](Self::shared) is also refused if a writer has been waiting for at least 100 ms.
     ///
     /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
-    /// after a random delay, so that one of them gets the lock. That adds at most one
+    /// after a random delay, so that one of them gets the lock. That adds up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
     /// if the nodes that reply do not show it on a majority.
     ///
