@@ -38,7 +38,8 @@ impl Oracle {
     ) {
         let LeaseChange { server, owner, before, after } = change;
         let is_own = |lease: &&Lease| lease.0 == **owner;
-        let is_other = |lease: &&Lease| !is_own(lease);
+        // At the very instant at which a lease ends, a line still counts, but a key does not.
+        let is_other = |lease: &&Lease| !is_own(lease) && !lease.1.is_zero();
         self.check(before.iter().filter(is_other).eq(after.iter().filter(is_other)), || {
             format!("{server}: {owner} changed another's lease: {command:?}")
         });
