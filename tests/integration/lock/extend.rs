@@ -378,12 +378,11 @@ async fn deadline_moves_back_when_supporting_vote_is_lost() {
     let first = guard.valid_until();
     guard.extend(secs(900)).await.unwrap();
     assert!(guard.valid_until() > first, "two servers have extended the key");
-    proxies[2].heal();
-    // A missing key would be healed.
+    // Healing would restore a missing key, and would extend the third server if that were reachable.
     fixture.servers()[0].command(&["SET", "k", "another", "EX", "600"]);
     // This TTL is too short to extend the key on any server.
     eventually("the first server's vote is lost", async || {
-        guard.extend(secs(1)).await.unwrap();
+        assert!(guard.try_extend(secs(1)).await.unwrap_err().is_unavailable());
         guard.valid_until() <= first
     })
     .await;
