@@ -15,7 +15,11 @@ pub(super) type Lease = (OwnerToken, Duration);
 /// The leases in a key with this value and TTL: one for each live reader, or that of an exclusive lock.
 pub(super) fn leases((value, ttl): (OwnerToken, Duration)) -> Vec<Lease> {
     match ReaderList::parse(&value) {
-        Some(list) => list.live_readers(ttl).map(|(owner, ttl)| (owner.clone(), ttl)).collect(),
+        Some(list) => {
+            // On an in-memory node, a lease with no time left has ended.
+            let readers = list.live_readers(ttl).filter(|(_, ttl)| !ttl.is_zero());
+            readers.map(|(owner, ttl)| (owner.clone(), ttl)).collect()
+        }
         None => vec![(value, ttl)],
     }
 }
@@ -38,8 +42,7 @@ impl Oracle {
     ) {
         let LeaseChange { server, owner, before, after } = change;
         let is_own = |lease: &&Lease| lease.0 == **owner;
-        // At the very instant at which a lease ends, a line still counts, but a key does not.
-        let is_other = |lease: &&Lease| !is_own(lease) && !lease.1.is_zero();
+        let is_other = |lease: &&Lease| !is_own(lease);
         self.check(before.iter().filter(is_other).eq(after.iter().filter(is_other)), || {
             format!("{server}: {owner} changed another's lease: {command:?}")
         });
