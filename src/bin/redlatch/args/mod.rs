@@ -1,12 +1,15 @@
 //! The command line definition. Doc comments on the clap types and their fields are the `--help` texts.
 
-use std::{ffi::OsString, num::NonZeroUsize, path::PathBuf, slice, time::Duration};
+mod job;
+
+use std::{num::NonZeroUsize, path::PathBuf, slice, time::Duration};
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
 use redlatch::internals::config::time;
 
-use crate::{exit, output::holder};
+pub(crate) use self::job::{Lead, Run};
+use crate::exit;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -17,18 +20,6 @@ Examples:
   redlatch lead scheduler ./scheduler              one leader, the others stand by
   redlatch inspect nightly                         who holds it?
   redlatch list                                    which locks are held?";
-
-const RUN_EXAMPLES: &str = "\
-Examples:
-  redlatch run nightly ./report.sh                       wait for the lock, run, release
-  redlatch run --wait 5m nightly ./report.sh             wait at most 5 minutes
-  redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
-  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; another host retries on failure
-  redlatch run --permits 3 api ./import.sh               up to 3 at a time
-  redlatch run -s schema ./report.sh                     with other readers, but never with a writer";
-
-/// Maximum number of semaphore permits that are inspected to report a holder while waiting.
-const MAX_INSPECTED_SLOTS: usize = 8;
 
 /// Run commands under distributed locks on Redis.
 ///
@@ -133,38 +124,7 @@ impl Task {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
-    /// Run a command while holding a lock
-    ///
-    /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM and INT to
-    /// the command and its descendants, and HUP, QUIT, USR1 and USR2 to its process group. The exit code is the
-    /// command's, or 128 + n if signal n killed it.
-    ///
-    /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
-    /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
-    /// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords, unless
-    /// --hide-nodes is given.
-    ///
-    /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
-    /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
-    /// except those with their own session (setsid). After a normal exit, only the processes left in its process group
-    /// are terminated before the lock is released.
-    ///
-    /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
-    /// command. If redlatch is stopped with SIGSTOP, the command is not terminated in time, and only the fencing token
-    /// protects the resource.
-    #[command(after_help = RUN_EXAMPLES)]
-    #[command(after_long_help = [RUN_EXAMPLES, "\n\n", &exit::help()].concat())]
     Run(Run),
-    /// Run a command on one host at a time: campaign, run it while leading, campaign again after a loss
-    ///
-    /// Start it on every host. One host becomes the leader and runs the command; the others wait. If the leader
-    /// crashes, another takes over when the TTL expires. A leader that loses its lock terminates the command, as `run`
-    /// does, and campaigns again. `lead` keeps retrying through outages of any length.
-    ///
-    /// When the command exits, redlatch resigns and exits with the command's code, so run it under a supervisor such as
-    /// systemd. On TERM or INT, redlatch terminates the command, resigns and exits. The command gets its term in
-    /// REDLATCH_FENCING_TOKEN: a number that increases with each leader.
-    #[command(after_long_help = exit::help())]
     Lead(Lead),
     /// Show the current leader
     ///
@@ -246,160 +206,6 @@ pub(crate) enum Task {
     ///
     /// To read it: redlatch man run | man -l -
     Man { command: Option<String> },
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct Run {
-    /// Name of the lock
-    pub(crate) key: String,
-
-    /// Share the lock with other readers; a run without this option is a writer, and holds the lock alone
-    ///
-    /// Each reader has its own TTL. A waiting writer keeps new readers out, also with --no-wait. So a command that
-    /// takes the same shared lock again can deadlock. A reader's fencing token is above those of earlier writers and
-    /// below those of later ones, but is neither unique nor ordered among readers.
-    #[arg(long, short, conflicts_with_all = ["permits", "once", "min_hold"])]
-    pub(crate) shared: bool,
-
-    /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number
-    ///
-    /// Each holder takes one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY contains its name.
-    #[arg(long, value_name = "N", conflicts_with = "once")]
-    pub(crate) permits: Option<usize>,
-
-    /// How long the lock lasts without a renewal: the longest time that a crashed host can block others [default: 30s]
-    ///
-    /// The default is reduced to the restart quarantine if that is shorter.
-    #[arg(long, value_name = "TIME", value_parser = time::parse)]
-    ttl: Option<Duration>,
-
-    /// Wait at most this long for the lock, including outages [default: no limit, but see --outage-patience]
-    #[arg(long, short, visible_alias = "timeout", value_name = "TIME", value_parser = time::parse)]
-    pub(crate) wait: Option<Duration>,
-
-    /// Do not wait: exit with 75 if the lock is held
-    #[arg(long, short, visible_alias = "nonblock", alias = "nb", conflicts_with = "wait")]
-    pub(crate) no_wait: bool,
-
-    /// Exit with this code instead of 75 if the lock is held and was not acquired
-    #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::HELD)]
-    pub(crate) conflict_exit_code: u8,
-
-    /// If renewal fails, or with --max-hold, send TERM to the command this long before the lock expires [default: a third of the TTL]
-    ///
-    /// Can be at most nine tenths of the TTL. KILL is sent when a quarter of this time, but at most one second, is left
-    /// before the lock expires.
-    #[arg(long, value_name = "TIME", value_parser = time::parse)]
-    pub(crate) grace: Option<Duration>,
-
-    /// Keep the lock at least this long, even if the command ends earlier [default: off]
-    ///
-    /// Makes a short job that several hosts start in the same minute run only once, even if their clocks differ.
-    /// Combine it with --no-wait.
-    #[arg(long, value_name = "TIME", value_parser = time::parse)]
-    pub(crate) min_hold: Option<Duration>,
-
-    /// Hold the lock at most this long; the command gets TERM the --grace time before that [default: off]
-    ///
-    /// Keeps a hung job from blocking others. With --max-hold 30s and the default TTL and grace time, TERM is sent
-    /// after 20s, and KILL shortly before the limit. The exit code is then 70. If the limit is shorter than the TTL,
-    /// the TTL is reduced to match.
-    #[arg(long, value_name = "TIME", value_parser = time::parse)]
-    pub(crate) max_hold: Option<Duration>,
-
-    /// Run the command only if it has not succeeded within this time, on any host [default: off]
-    ///
-    /// If it has, redlatch exits with 0 immediately. If it is running elsewhere, the exit code is 75, unless --wait
-    /// sets a time to wait for it. A command that fails may run again. So may a command to which redlatch forwarded
-    /// TERM or INT, even if it exits with 0.
-    ///
-    /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
-    /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. If a
-    /// host crashes just after the command succeeds, the command can run twice.
-    #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
-    pub(crate) once: Option<Duration>,
-
-    #[command(flatten)]
-    pub(crate) job_args: JobArgs,
-}
-
-/// Arguments shared by `run` and `lead`.
-#[derive(Args, Debug)]
-pub(crate) struct JobArgs {
-    /// Holder name shown to other clients [default: HOSTNAME-PID]
-    #[arg(long, value_name = "NAME")]
-    holder: Option<String>,
-
-    /// Remove REDLATCH_NODES, which may contain passwords, from the command's environment
-    ///
-    /// By default, the command gets the server URLs in that variable, unless they came from --nodes-file, so that it
-    /// can call `redlatch` itself.
-    #[arg(long)]
-    hide_nodes: bool,
-
-    /// Also pass the URLs from --nodes-file to the command. Other URLs are passed unless --hide-nodes is given.
-    #[arg(long, hide = true)]
-    pass_nodes: bool,
-
-    /// The command and its arguments; a -- before it is optional
-    #[arg(trailing_var_arg = true, required = true)]
-    pub(crate) command: Vec<OsString>,
-}
-
-impl JobArgs {
-    /// The holder name: `--holder`, or `HOST-PID` by default.
-    pub(crate) fn holder(&self) -> String {
-        self.holder.clone().unwrap_or_else(holder::default_name)
-    }
-
-    /// The value of `REDLATCH_NODES` for the job, or `None` if the variable is to be removed.
-    pub(crate) fn nodes(&self, options: &Options) -> Option<String> {
-        // An operator who keeps passwords in a file does not want them in the environment of every job.
-        let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
-        (!is_hidden).then(|| options.nodes.join(","))
-    }
-}
-
-impl Run {
-    const DEFAULT_TTL: Duration = Duration::from_secs(30);
-
-    /// Chooses the TTL if `--ttl` was not given.
-    pub(crate) fn apply_default_ttl(&mut self, options: &Options) {
-        self.ttl.get_or_insert_with(|| options.cap_default_ttl(Self::DEFAULT_TTL));
-    }
-
-    /// The effective TTL: `--ttl`, capped at `--max-hold`.
-    pub(crate) fn ttl(&self) -> Duration {
-        let ttl = self.ttl.unwrap_or(Self::DEFAULT_TTL);
-        self.max_hold.map_or(ttl, |max_hold| max_hold.min(ttl))
-    }
-
-    /// The keys whose holders are reported while waiting: the lock itself, or the first slots of a semaphore.
-    pub(crate) fn keys_to_inspect(&self) -> Vec<String> {
-        let slots = |permits: usize| 0..permits.min(MAX_INSPECTED_SLOTS);
-        let slots = self.permits.map(|permits| slots(permits).map(|n| format!("{}#{n}", self.key)));
-        slots.map_or_else(|| vec![self.key.clone()], Iterator::collect)
-    }
-
-    /// How long before the lock expires the job is sent TERM.
-    pub(crate) fn grace(&self) -> Duration {
-        self.grace.unwrap_or_else(|| self.ttl() / 3)
-    }
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct Lead {
-    /// Name of the election, which is also the name of its lock
-    pub(crate) name: String,
-
-    /// How long a crashed leader blocks the next one; must be the same for all candidates [default: 15s]
-    ///
-    /// If the lock cannot be renewed, TERM is sent to the command when a third of the TTL is left.
-    #[arg(long, value_name = "TIME", value_parser = time::parse)]
-    pub(crate) ttl: Option<Duration>,
-
-    #[command(flatten)]
-    pub(crate) job_args: JobArgs,
 }
 
 #[derive(Args, Debug)]
