@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use redlatch::internals::config::time;
 
 use super::Options;
@@ -123,6 +123,13 @@ pub(crate) struct JobArgs {
     #[arg(long, value_name = "NAME")]
     holder: Option<String>,
 
+    /// Which processes get the signals that redlatch forwards
+    ///
+    /// Choose `command` for a service that shuts down or reloads its own workers. The lock is renewed until the
+    /// command has exited, and the processes that are left are terminated then. A lost lock always terminates all.
+    #[arg(long, value_name = "WHICH", value_enum, default_value_t = ForwardTo::Job)]
+    pub(crate) forward_to: ForwardTo,
+
     /// Remove REDLATCH_NODES, which may contain passwords, from the command's environment
     ///
     /// By default, the command gets the server URLs in that variable, unless they came from --nodes-file, so that it
@@ -137,6 +144,15 @@ pub(crate) struct JobArgs {
     /// The command and its arguments; a -- before it is optional
     #[arg(trailing_var_arg = true, required = true)]
     pub(crate) command: Vec<OsString>,
+}
+
+/// The values of `--forward-to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ForwardTo {
+    /// TERM and INT go to the command and its descendants, other signals to its process group
+    Job,
+    /// All signals go to the command's main process only
+    Command,
 }
 
 impl JobArgs {

@@ -8,7 +8,7 @@ use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
 use redlatch::internals::config::time;
 
-pub(crate) use self::job::{Lead, Run};
+pub(crate) use self::job::{ForwardTo, Lead, Run};
 use crate::exit;
 
 const EXAMPLES: &str = "\

@@ -41,8 +41,14 @@ pub(super) async fn lead(
     let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
-    let nodes = lead.job_args.nodes(options);
-    let job = Job { command: &lead.job_args.command, grace: ttl / 3, max_hold: None, nodes };
+    let job = Job {
+        command: &lead.job_args.command,
+        grace: ttl / 3,
+        max_hold: None,
+        forward_to: lead.job_args.forward_to,
+        nodes: lead.job_args.nodes(options),
+        env: Vec::new(),
+    };
     if let Err(error) = program::check(job.command) {
         let message = job.spawn_error_message(&error) + &program::shell_tip(job.command);
         let code = exit::from_spawn_error(&error);

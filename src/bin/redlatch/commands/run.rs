@@ -48,7 +48,9 @@ pub(super) async fn run(
         command: &run.job_args.command,
         grace: run.grace(),
         max_hold: run.max_hold,
+        forward_to: run.job_args.forward_to,
         nodes: run.job_args.nodes(options),
+        env: Vec::new(),
     };
     // Check before waiting for the lock, which may take hours.
     if let Err(error) = program::check(job.command) {

@@ -1,13 +1,14 @@
 //! Spawns, signals and reaps the job: the user's command that runs under the lock, and the processes that it starts.
 //! The job has its own process group. Its *main process* is the one that redlatch spawns.
 
-use std::{ffi::OsString, io, os::unix::process::CommandExt, process::Command, time::Duration};
+use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 
 use redlatch::{LockGuard, internals::config::vars};
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process_group, wait, waitpgid, waitpid,
+        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, wait,
+        waitpgid, waitpid,
     },
 };
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{descendants::Descendants, program::is_text, tag::Tag, watchdog::Watchdog};
+use super::{Job, descendants::Descendants, program::is_text, tag::Tag, watchdog::Watchdog};
 use crate::{exit, output::reporter::Reporter};
 
 /// Other code holds a read lock on this while it waits for a child process, such as the password command.
@@ -62,25 +63,22 @@ pub(super) enum StateChange {
 }
 
 impl Child {
-    /// Spawns the command with the lock's key and fencing token in its environment. `REDLATCH_NODES` is set to `nodes`,
-    /// or removed if that is `None`.
-    pub(super) fn start(
-        command: &[OsString],
-        guard: &LockGuard,
-        nodes: Option<&str>,
-        reporter: &Reporter,
-    ) -> io::Result<Self> {
-        let [program, arguments @ ..] = command else { return Err(io::ErrorKind::NotFound.into()) };
+    /// Spawns the command with the lock's key and fencing token in its environment.
+    pub(super) fn start(job: &Job<'_>, guard: &LockGuard, reporter: &Reporter) -> io::Result<Self> {
+        let [program, arguments @ ..] = job.command else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
         adopt_orphans();
         // Subscribe before spawning, so that an early exit is not missed.
         let sigchld = unix::signal(SignalKind::child())?;
         let spawn = |command: &mut Command| {
-            match nodes {
+            match &job.nodes {
                 Some(nodes) => command.env(vars::NODES.name, nodes),
                 None => command.env_remove(vars::NODES.name),
             };
             command
                 .args(arguments)
+                .envs(job.env.iter().cloned())
                 .env("REDLATCH_KEY", guard.key())
                 .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
                 .process_group(0)
@@ -151,6 +149,11 @@ impl Child {
             Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
             Scope::Descendants => self.descendants.signal(signal),
         }
+    }
+
+    /// Like [`Self::signal`], for the main process alone. Its PID may be reused once its exit has been reported.
+    pub(super) fn signal_main_process(&self, signal: Signal) -> bool {
+        kill_process(self.group, signal) != Err(Errno::PERM)
     }
 
     /// Whether any process in `scope` is left. Reaps exited children, and discards the main process's exit status.

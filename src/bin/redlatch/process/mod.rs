@@ -26,6 +26,7 @@ use self::{
     terminal::Terminal,
 };
 use crate::{
+    args::ForwardTo,
     exit,
     output::{
         event::{Event, TerminationReason},
@@ -49,8 +50,11 @@ pub(crate) struct Job<'a> {
     pub(crate) grace: Duration,
     /// The maximum time for which the lock is held, from `--max-hold`.
     pub(crate) max_hold: Option<Duration>,
+    pub(crate) forward_to: ForwardTo,
     /// The job's `REDLATCH_NODES`, or `None` to remove the variable.
     pub(crate) nodes: Option<String>,
+    /// Further environment variables of the job.
+    pub(crate) env: Vec<(&'static str, String)>,
 }
 
 /// The state of a running job.
@@ -60,6 +64,7 @@ struct Supervisor<'a> {
     child: Child,
     /// See [`Job::grace`].
     grace: Duration,
+    forward_to: ForwardTo,
     /// When `--max-hold` ends the lock, even if all renewals succeed.
     hold_deadline: Option<Instant>,
     terminal: Terminal,
@@ -95,7 +100,7 @@ impl Job<'_> {
     ) -> io::Result<Outcome> {
         // Catch TSTP before spawning, so that it cannot suspend redlatch while the job starts.
         signals.also_catch(SUSPENDING)?;
-        let child = Child::start(self.command, guard, self.nodes.as_deref(), reporter)?;
+        let child = Child::start(self, guard, reporter)?;
         let terminal = Terminal::open();
         let grace = self.grace;
         let needs_terminal = false;
@@ -105,6 +110,7 @@ impl Job<'_> {
             guard,
             child,
             grace,
+            forward_to: self.forward_to,
             hold_deadline,
             terminal,
             reporter,
@@ -258,13 +264,18 @@ impl Supervisor<'_> {
     /// Forwards `signal` to the job. Returns `false` if permission was denied.
     fn forward(&mut self, signal: Signal) -> bool {
         self.was_signalled = true;
-        if !TERMINATING.contains(&signal) {
-            return self.child.signal(Scope::Group, signal);
+        let is_terminating = TERMINATING.contains(&signal);
+        let mut send = |signal| match self.forward_to {
+            ForwardTo::Command => self.child.signal_main_process(signal),
+            ForwardTo::Job if is_terminating => self.child.signal(Scope::Descendants, signal),
+            ForwardTo::Job => self.child.signal(Scope::Group, signal),
+        };
+        let is_sent = send(signal);
+        if is_terminating {
+            // A stopped process handles the signal only once it continues.
+            send(Signal::CONT);
+            self.interrupted_by = Some(signal);
         }
-        self.interrupted_by = Some(signal);
-        let is_sent = self.child.signal(Scope::Descendants, signal);
-        // A stopped process handles the signal only once it continues.
-        self.child.signal(Scope::Descendants, Signal::CONT);
         is_sent
     }
 
