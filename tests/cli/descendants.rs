@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, getuid, kill_process, kill_process_group};
 use tokio::process::Command;
 
 use crate::process::{Running, redlatch};
@@ -17,6 +17,8 @@ const ESCAPES: &[&str] = &[
     "timeout 60 sh step job 'for n in $(seq 50); do (timeout 60 sh step job &); sleep 0.1; done'; true",
     "(ulimit -Sx hard; timeout 60 sh step job); true",
     "$TOOL --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true",
+    "setsid sh step job & wait",
+    "setsid sh -c '(ulimit -Sx hard; sh step job &); sh step main' & wait",
 ];
 
 /// Ignores TERM, appends its ID to the file `$1`, runs `$2`, and lives as long as the test's directory.
@@ -133,6 +135,126 @@ async fn killing_redlatch_or_its_group_kills_the_job() {
 }
 
 #[tokio::test]
+async fn lost_lock_stops_child_in_new_session() {
+    let servers = [Server::start()];
+    let task = ["run", "--ttl", "3s"];
+    let (mut running, workdir) = start(&servers, "", &task, "setsid sh step job & wait").await;
+    servers[0].command(&["SET", "k", "another"]);
+    running.wait_for_stderr("the command ended").await;
+    assert_eq!(alive(&workdir, "job"), 0);
+}
+
+#[tokio::test]
+async fn child_in_new_session_is_stopped_after_forwarded_signal_ends_its_parent() {
+    let servers = [Server::start()];
+    for (forward_to, signal) in [("job", Signal::HUP), ("command", Signal::TERM)] {
+        let task = [RUN, &["--forward-to", forward_to]].concat();
+        let (running, workdir) = start(&servers, "", &task, "setsid sh step job & wait").await;
+        running.signal(signal);
+        running.finish().await.assert_code(128 + signal.as_raw());
+        assert_eq!(alive(&workdir, "job"), 0, "{forward_to}");
+    }
+}
+
+#[tokio::test]
+async fn watchdog_kills_child_in_new_session_whose_parent_was_terminated() {
+    for is_replaced in [false, true] {
+        let servers = [Server::start()];
+        // The main process outlives TERM, but the parent of `step` does not.
+        let script =
+            "sh -c 'echo $$ > parent; setsid sh step job & wait' & trap '' TERM; sh step main";
+        let (running, workdir) = start(&servers, "", RUN, script).await;
+        workdir.wait_for_file("main").await;
+        running.signal(Signal::TERM);
+        eventually("the parent exits", async || alive(&workdir, "parent") == 0).await;
+        if is_replaced {
+            let first = watchdog(&running).unwrap();
+            kill_process(first, Signal::KILL).unwrap();
+            eventually("a new watchdog has read its input", async || {
+                let second = watchdog(&running).filter(|pid| *pid != first);
+                second.is_some_and(|pid| is_sleeping(pid.as_raw_pid()))
+                    && is_sleeping(running.pid())
+            })
+            .await;
+        }
+        running.signal(Signal::KILL);
+        eventually("the job is killed", async || alive(&workdir, "job") == 0).await;
+    }
+}
+
+fn is_sleeping(pid: impl std::fmt::Display) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") S "))
+}
+
+#[tokio::test]
+async fn job_under_su_is_stopped() {
+    if !getuid().is_root() {
+        eprintln!("skipped: su requires root");
+        return;
+    }
+    for signal in [Signal::TERM, Signal::KILL] {
+        let servers = [Server::start()];
+        let script = "chmod 777 .; exec su -s /bin/sh nobody -c 'sh step job; true'";
+        let (running, workdir) = start(&servers, "", RUN, script).await;
+        running.signal(signal);
+        eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
+        running.finish().await;
+        assert_eq!(alive(&workdir, "job"), 0, "{signal:?}");
+    }
+}
+
+#[tokio::test]
+async fn unkillable_child_in_new_session_is_not_reported_as_ended() {
+    if !getuid().is_root() {
+        eprintln!("skipped: running a command as another user requires root");
+        return;
+    }
+    let servers = [Server::start()];
+    // Without CAP_KILL, redlatch can signal only its own user's processes, like a non-root user.
+    let before = r#"exec setpriv --bounding-set=-kill "$TOOL" "$@""#;
+    let script = "chmod 777 .; setsid setpriv --reuid 65534 --clear-groups sh step job & wait";
+    let (running, workdir) = start(&servers, before, &["run", "--ttl", "3s"], script).await;
+    servers[0].command(&["SET", "k", "another"]);
+    let ended = running.finish().await;
+    ended.assert_code(70).assert_stderr("still running after KILL");
+    assert!(!ended.err.contains("the command ended"), "{ended:?}");
+    assert_eq!(alive(&workdir, "job"), 1);
+}
+
+#[tokio::test]
+async fn forward_to_command_spares_workers_until_command_exits() {
+    for task in [&["run", "--ttl", "3s"], &["lead", "--ttl", "3s"]] {
+        let servers = [Server::start()];
+        let task = [task, &["--forward-to", "command"][..]].concat();
+        let script = "trap 'echo >> heard' HUP TERM
+            sh -c 'echo $$ > job; while :; do sleep 0.2; done' &
+            until test -e stop; do sleep 0.02; done";
+        let (running, workdir) = start(&servers, "", &task, script).await;
+        for (signal, count) in [(Signal::HUP, 1), (Signal::TERM, 2)] {
+            running.signal(signal);
+            eventually("the signal arrives", async || workdir.read("heard").len() == count).await;
+        }
+        servers[0].command(&["PERSIST", "k"]);
+        eventually("the lock is renewed", async || servers[0].pttl("k").is_some()).await;
+        assert_eq!(alive(&workdir, "job"), 1, "{task:?}");
+
+        fs::write(workdir.path("stop"), "").unwrap();
+        running.finish().await.assert_code(0);
+        assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None), "{task:?}");
+    }
+}
+
+#[tokio::test]
+async fn lost_lock_stops_whole_job_despite_forward_to_command() {
+    let servers = [Server::start()];
+    let task = ["run", "--ttl", "3s", "--forward-to", "command"];
+    let (running, workdir) = start(&servers, "", &task, ESCAPES[1]).await;
+    servers[0].command(&["SET", "k", "another"]);
+    running.finish().await.assert_code(70);
+    assert_eq!(alive(&workdir, "job") + alive(&workdir, "main"), 0);
+}
+
+#[tokio::test]
 async fn killed_watchdog_is_replaced() {
     let servers = [Server::start()];
     let (running, workdir) = start(&servers, "", RUN, ESCAPES[0]).await;
@@ -152,7 +274,7 @@ async fn daemons_and_unrelated_children_are_left_alone() {
                   (timeout 60 sh step others &)' > /dev/null 2>&1 &";
     for signal in [Signal::TERM, Signal::KILL] {
         let servers = [Server::start()];
-        let script = "setsid sh step others & timeout 60 sh step job; true";
+        let script = "setsid -f sh step others; timeout 60 sh step job; true";
         let (running, workdir) = start(&servers, before, RUN, script).await;
         eventually("all have started", async || alive(&workdir, "others") == 3).await;
         running.signal(signal);

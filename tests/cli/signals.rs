@@ -152,7 +152,7 @@ async fn orphans_outside_process_group_are_reaped() {
 }
 
 #[tokio::test]
-async fn process_in_own_session_outlives_lock() {
+async fn process_in_own_session_survives_normal_exit() {
     let servers = [Server::start()];
     let workdir = WorkDir::new();
     let script = "setsid sh -c 'echo $$ > pid; exec sleep 600' > /dev/null 2>&1 &

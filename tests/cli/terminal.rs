@@ -126,6 +126,34 @@ async fn ctrl_c_also_ends_calling_script() {
 }
 
 #[tokio::test]
+async fn terminal_modes_are_restored_after_lost_lock() {
+    // With job control, the shell passes the terminal on to another process group.
+    for shell in ["sh -c", "bash -mc"] {
+        let server = Server::start();
+        let job = format!("{shell} 'sh -c \"stty -echo; echo up; read line\"; true'");
+        let line = format!("before=$(stty -g); redlatch run --ttl 3s k {job}; {COMPARE_MODES}");
+        let mut session = Session::start(&server, &line);
+        session.wait_for_output("up").await;
+        server.command(&["SET", "k", "another"]);
+        session.wait_for_output("modes: ").await;
+        session.type_keys("\n").await;
+        let seen = session.rest().await;
+        assert!(seen.contains("modes: same") && seen.contains("read: 0"), "{shell}: {seen}");
+    }
+}
+
+#[tokio::test]
+async fn terminal_modes_are_kept_after_normal_exit() {
+    let server = Server::start();
+    let line = format!("before=$(stty -g); redlatch run k stty -echo; {COMPARE_MODES}");
+    Session::start(&server, &line).wait_for_output("modes: changed").await;
+}
+
+/// Shell code that compares the terminal's modes with `$before`, and then reads from the terminal.
+const COMPARE_MODES: &str = r#"test "$before" = "$(stty -g)" && echo modes: same || echo modes: changed
+    read line; echo "read: $?""#;
+
+#[tokio::test]
 async fn waiting_line_is_updated_in_place() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));

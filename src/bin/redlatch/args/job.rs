@@ -22,8 +22,8 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 
 /// Run a command while holding a lock
 ///
-/// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM and INT to
-/// the command and its descendants, and HUP, QUIT, USR1 and USR2 to its process group. The exit code is the
+/// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM, INT, HUP,
+/// QUIT, USR1 and USR2: see --forward-to. The exit code is the
 /// command's, or 128 + n if signal n killed it.
 ///
 /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
@@ -33,7 +33,7 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 ///
 /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
 /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
-/// except those with their own session (setsid). After a normal exit, only the processes left in its process group
+/// except daemons that have detached from their parents. After a normal exit, only the processes left in its process group
 /// are terminated before the lock is released.
 ///
 /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
@@ -54,6 +54,10 @@ pub(crate) struct Run {
     #[arg(long, short, conflicts_with_all = ["permits", "once", "min_hold"])]
     pub(crate) shared: bool,
 
+    /// Hold the lock alone, which is the default; of -s and -x, the last one applies
+    #[arg(long, short = 'x', short_alias = 'e', overrides_with = "shared")]
+    exclusive: bool,
+
     /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number
     ///
     /// Each holder takes one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY contains its name.
@@ -71,7 +75,7 @@ pub(crate) struct Run {
     pub(crate) wait: Option<Duration>,
 
     /// Do not wait: exit with 75 if the lock is held
-    #[arg(long, short, visible_alias = "nonblock", alias = "nb", conflicts_with = "wait")]
+    #[arg(long, short, visible_alias = "nonblock", aliases = ["nb", "nonblocking"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
     /// Exit with this code instead of 75 if the lock is held and was not acquired

@@ -201,11 +201,15 @@ pub(crate) enum Task {
     /// Print completions for a shell
     ///
     /// For bash: redlatch completions bash > ~/.local/share/bash-completion/completions/redlatch
-    Completions { shell: Shell },
+    Completions {
+        shell: Shell,
+    },
     /// Print the manual page of redlatch or of a subcommand, in roff format
     ///
     /// To read it: redlatch man run | man -l -
-    Man { command: Option<String> },
+    Man {
+        command: Option<String>,
+    },
 }
 
 #[derive(Args, Debug)]

@@ -17,7 +17,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Job, descendants::Descendants, program::is_text, tag::Tag, watchdog::Watchdog};
+use super::{
+    Job,
+    descendants::{Descendants, Scan},
+    program::is_text,
+    tag::Tag,
+    watchdog::Watchdog,
+};
 use crate::{exit, output::reporter::Reporter};
 
 /// Other code holds a read lock on this while it waits for a child process, such as the password command.
@@ -50,7 +56,7 @@ pub(super) struct Child {
 pub(super) enum Scope {
     /// The job's process group.
     Group,
-    /// The job's process group and, on Linux, all other descendants that are still in the same session.
+    /// The job's process group and, on Linux, all other members that [`Descendants`] finds.
     Descendants,
 }
 
@@ -145,22 +151,35 @@ impl Child {
 
     /// Sends a signal. Returns `false` if permission was denied, because the job runs as another user.
     pub(super) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
+        let scan = self.scan();
         match scope {
             Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
-            Scope::Descendants => self.descendants.signal(signal),
+            Scope::Descendants => self.descendants.signal(scan, signal),
         }
     }
 
+    /// Continues the job's process group after a stop. This ends no process, so it needs no scan.
+    pub(super) fn resume(&self) {
+        let _sent = kill_process_group(self.group, Signal::CONT);
+    }
+
     /// Like [`Self::signal`], for the main process alone. Its PID may be reused once its exit has been reported.
-    pub(super) fn signal_main_process(&self, signal: Signal) -> bool {
+    pub(super) fn signal_main_process(&mut self, signal: Signal) -> bool {
+        self.scan();
         kill_process(self.group, signal) != Err(Errno::PERM)
+    }
+
+    /// Finds the job's members. Both redlatch and the watchdog remember them, in case their parents exit.
+    fn scan(&mut self) -> Scan {
+        let scan = self.descendants.scan();
+        self.watchdog.set_members(scan.members_in_other_sessions().collect());
+        scan
     }
 
     /// Whether any process in `scope` is left. Reaps exited children, and discards the main process's exit status.
     pub(super) fn any_alive(&mut self, scope: Scope) -> bool {
         let _change = self.reap();
-        self.descendants.group_exists()
-            || scope == Scope::Descendants && self.descendants.any_running()
+        self.descendants.group_exists() || scope == Scope::Descendants && self.scan().any_running()
     }
 
     /// Sends TERM, and KILL at `kill_at`. Returns whether all processes have ended.

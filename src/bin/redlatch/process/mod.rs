@@ -210,6 +210,10 @@ impl Supervisor<'_> {
             self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
             all_exited = self.terminate_processes(scope, LEFTOVER_GRACE.min(self.grace)).await;
         }
+        // After a normal exit, a change of the modes is intended, as with `stty`.
+        if scope == Scope::Descendants {
+            self.terminal.restore();
+        }
         Outcome::Exited { code, all_exited, interrupted_by: self.interrupted_by }
     }
 
@@ -222,7 +226,7 @@ impl Supervisor<'_> {
         // A lost lock may already have a new holder, so the grace period is cut short.
         let term_grace = if self.guard.is_valid() { self.grace } else { kill_margin(self.grace) };
         let all_exited = self.terminate_processes(Scope::Descendants, term_grace).await;
-        self.terminal.take_back();
+        self.terminal.restore();
         if all_exited {
             let remaining_ms = format::millis(self.guard.remaining());
             self.reporter.emit(&Event::Ended { key: key.clone(), remaining_ms });
@@ -282,7 +286,7 @@ impl Supervisor<'_> {
     /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP), and lends the terminal after TTIN or TTOU.
     fn on_stop(&mut self, signal: i32) {
         if signal == Signal::TSTP.as_raw() {
-            self.child.signal(Scope::Group, Signal::CONT);
+            self.child.resume();
             self.reporter.emit(&Event::NotSuspended { key: self.key() });
         } else if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.needs_terminal = true;
@@ -296,7 +300,7 @@ impl Supervisor<'_> {
     /// If redlatch is in the foreground, hands the terminal to the job and resumes the job in case it was stopped.
     fn lend_terminal(&mut self) {
         if self.terminal.lend(self.child.group()) {
-            self.child.signal(Scope::Group, Signal::CONT);
+            self.child.resume();
             self.needs_terminal = false;
         }
     }

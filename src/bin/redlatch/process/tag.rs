@@ -20,7 +20,7 @@ impl Tag {
 
     /// Reads the tag of a process. Returns `None` if it has none, or if its limits cannot be read.
     pub(super) fn from_pid(pid: i32) -> Option<Self> {
-        // Parse only the one line, because each scan of `/proc` calls this for every process of the session.
+        // Parse only the one line, because each scan of `/proc` calls this for many processes.
         let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let (_, values) = limits.split_once("Max file locks")?;
         let soft_limit = values.split_whitespace().next()?.parse().ok()?;

@@ -9,8 +9,9 @@ use std::{
 
 use nix::sys::signal::{self, SigSet};
 use rustix::{
-    process::{Pid, Signal, getpgrp, kill_current_process_group},
-    termios::{tcgetpgrp, tcsetpgrp},
+    io::Errno,
+    process::{Pid, Signal, getpgrp, kill_current_process_group, test_kill_process_group},
+    termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp},
 };
 
 /// Whether [`propagate_interrupt`] should send INT. Set when the terminal is lent, and cleared if redlatch receives
@@ -21,8 +22,10 @@ static SHOULD_PROPAGATE_INT: AtomicBool = AtomicBool::new(false);
 #[derive(Debug)]
 pub(super) struct Terminal {
     tty: Option<File>,
-    /// The process group to which the terminal is currently lent.
+    /// The process group to which the terminal has been lent.
     lent_to: Option<Pid>,
+    /// The terminal's modes, such as echo, from before it was first lent.
+    original_modes: Option<Termios>,
 }
 
 impl Terminal {
@@ -30,7 +33,7 @@ impl Terminal {
         // A background process that calls `tcsetpgrp` is stopped by SIGTTOU, unless the signal is blocked.
         let is_blocked = sigttou_set().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
-        Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None }
+        Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None, original_modes: None }
     }
 
     /// Whether stdin and stdout are both terminals, in which case the job gets the terminal from the start. In a
@@ -42,10 +45,12 @@ impl Terminal {
     /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is in the foreground.
     pub(super) fn lend(&mut self, group: Pid) -> bool {
         let Some(tty) = &self.tty else { return false };
+        let modes = tcgetattr(tty).ok();
         match tcgetpgrp(tty) {
             Ok(foreground) if foreground == group => true,
             Ok(foreground) if foreground == getpgrp() && tcsetpgrp(tty, group).is_ok() => {
                 self.lent_to = Some(group);
+                self.original_modes = self.original_modes.take().or(modes);
                 SHOULD_PROPAGATE_INT.store(true, Ordering::Relaxed);
                 true
             }
@@ -53,12 +58,24 @@ impl Terminal {
         }
     }
 
-    /// Takes the terminal back, unless a third process group has it by now.
-    pub(super) fn take_back(&mut self) {
-        if let (Some(tty), Some(group)) = (&self.tty, self.lent_to.take())
-            && tcgetpgrp(tty) == Ok(group)
+    /// Takes the terminal back, unless a third process group has it by now. A shell in the job may have passed it on to
+    /// a group that has since ended.
+    pub(super) fn take_back(&self) {
+        if let (Some(tty), Some(group)) = (&self.tty, self.lent_to)
+            && let Ok(foreground) = tcgetpgrp(tty)
+            && (foreground == group || test_kill_process_group(foreground) == Err(Errno::SRCH))
         {
             let _done = tcsetpgrp(tty, getpgrp());
+        }
+    }
+
+    /// Takes the terminal back, and restores its modes, which a job that is terminated may not have done itself.
+    pub(super) fn restore(&self) {
+        self.take_back();
+        if let (Some(tty), Some(modes)) = (&self.tty, &self.original_modes)
+            && tcgetpgrp(tty) == Ok(getpgrp())
+        {
+            let _restored = tcsetattr(tty, OptionalActions::Now, modes);
         }
     }
 }

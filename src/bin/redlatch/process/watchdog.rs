@@ -3,10 +3,14 @@
 //! The watchdog is this executable, started with a private argument. It reads a pipe that only redlatch can write to,
 //! so it reaches EOF when redlatch exits for any reason. It has its own process group and blocks all signals, in order
 //! to survive signals that are sent to redlatch's group or to the job's.
+//!
+//! Each line in the pipe is `group ID` for the job's process group, or `member PID START_TIME` for one of its processes.
 
 use std::{
+    collections::HashSet,
     env, fs,
     io::{self, Write, stdin},
+    mem,
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
@@ -16,9 +20,15 @@ use std::{
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 use redlatch::internals::config::vars;
-use rustix::process::{Pid, Signal, getpid};
+use rustix::{
+    io::ioctl_fionbio,
+    process::{Pid, Signal, getpid},
+};
 
-use super::{descendants::Descendants, tag::Tag};
+use super::{
+    descendants::{Descendants, ProcessId},
+    tag::Tag,
+};
 use crate::output::{event::Event, reporter::Reporter};
 
 /// The watchdog's process name. It does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools
@@ -42,6 +52,8 @@ pub(super) struct Watchdog {
     /// `None` if the watchdog could not be started or was disarmed.
     process: Option<Child>,
     tag: Tag,
+    /// The members that the watchdog could not find by itself once their parents have exited.
+    members: HashSet<ProcessId>,
     restart_count: u32,
     reporter: Reporter,
 }
@@ -49,17 +61,35 @@ pub(super) struct Watchdog {
 impl Watchdog {
     /// Starts the watchdog. If that fails, emits a warning, and the job runs without a watchdog.
     pub(super) fn start(tag: Tag, reporter: &Reporter) -> Self {
-        let mut watchdog =
-            Self { process: None, tag, restart_count: 0, reporter: reporter.clone() };
+        let mut watchdog = Self {
+            process: None,
+            tag,
+            members: HashSet::new(),
+            restart_count: 0,
+            reporter: reporter.clone(),
+        };
         watchdog.set_process(spawn(tag));
         watchdog
     }
 
     /// Sends the ID of the job's process group to the watchdog, which until then can find the job only by its [`Tag`].
     pub(super) fn watch(&mut self, group: Pid) {
-        if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
-            // A single write is atomic. It fails only if the watchdog has died, which SIGCHLD reports.
-            let _sent = pipe.write_all(group.as_raw_pid().to_string().as_bytes());
+        self.send(&format!("group {}\n", group.as_raw_pid()));
+    }
+
+    /// Sends those of `members` that the watchdog does not have yet.
+    pub(super) fn set_members(&mut self, members: HashSet<ProcessId>) {
+        for ProcessId { pid, start_time } in members.difference(&self.members) {
+            self.send(&format!("member {pid} {start_time}\n"));
+        }
+        self.members = members;
+    }
+
+    fn send(&self, line: &str) {
+        if let Some(mut pipe) = self.process.as_ref().and_then(|process| process.stdin.as_ref()) {
+            // A short write is atomic. It fails if the watchdog has died, which SIGCHLD reports. The pipe is
+            // non-blocking, so that a stopped watchdog cannot keep redlatch from terminating the job.
+            let _sent = pipe.write_all(line.as_bytes());
         }
     }
 
@@ -73,6 +103,8 @@ impl Watchdog {
             _ => Err(io::Error::other("it keeps exiting")),
         });
         self.watch(group);
+        let members = mem::take(&mut self.members);
+        self.set_members(members);
     }
 
     /// Ends the watchdog without any effect on the job.
@@ -117,7 +149,11 @@ fn spawn(tag: Tag) -> io::Result<Child> {
     let original_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let process = command.spawn();
     original_mask.thread_set_mask()?;
-    process
+    let process = process?;
+    if let Some(pipe) = &process.stdin {
+        let _nonblocking = ioctl_fionbio(pipe, true);
+    }
+    Ok(process)
 }
 
 /// The PID of redlatch and the job's tag, if this process was started as a watchdog.
@@ -132,17 +168,24 @@ pub(crate) fn parse_arguments() -> Option<(Pid, Tag)> {
 pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let _renamed = fs::write("/proc/self/comm", NAME);
     let input = io::read_to_string(stdin()).unwrap_or_default();
-    let group = parse_pid(&input).filter(|group| !group.is_init());
-    let mut job = Descendants::new(supervisor, group, tag);
+    let group = input.lines().find_map(|line| parse_pid(line.strip_prefix("group ")?));
+    let mut job = Descendants::new(supervisor, group.filter(|group| !group.is_init()), tag);
+    input.lines().filter_map(parse_member).for_each(|member| job.add_member(member));
     let mut empty_scans = 0;
     for _ in 0..MAX_KILL_ROUNDS {
-        job.signal(Signal::KILL);
-        empty_scans = if job.any_running() { 0 } else { empty_scans + 1 };
+        let scan = job.scan();
+        empty_scans = if scan.any_running() { 0 } else { empty_scans + 1 };
+        job.signal(scan, Signal::KILL);
         if empty_scans == REQUIRED_EMPTY_SCANS {
             return;
         }
         thread::sleep(KILL_ROUND_DELAY);
     }
+}
+
+fn parse_member(line: &str) -> Option<ProcessId> {
+    let (pid, start_time) = line.strip_prefix("member ")?.split_once(' ')?;
+    Some(ProcessId { pid: pid.parse().ok()?, start_time: start_time.parse().ok()? })
 }
 
 fn parse_pid(text: &str) -> Option<Pid> {
