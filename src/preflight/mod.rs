@@ -1,17 +1,18 @@
 //! Preflight: finds server settings that make locks unsafe, before the application relies on the locks.
 //!
 //! This file has the public result types and fetches the information from the nodes. `evaluate` and `acl` turn that
-//! information into findings, and `checks` describes each check.
+//! information into findings, `checks` describes each check, and `coverage` records which checks could run.
 
 mod acl;
 mod checks;
+mod coverage;
 mod evaluate;
 
 use std::{error::Error, fmt};
 
 use futures_util::future::join_all;
 
-use self::{checks::Check, evaluate::evaluate};
+use self::{checks::Check, coverage::Coverage, evaluate::evaluate};
 use crate::{
     engine::Engine,
     node::info::{InfoRequest, NodeInfo, ServerInfo},
@@ -70,6 +71,7 @@ use crate::{
 pub struct Preflight {
     findings: Vec<Finding>,
     notes: Vec<String>,
+    coverage: Vec<Coverage>,
 }
 
 impl Preflight {
@@ -91,6 +93,13 @@ impl Preflight {
     #[must_use]
     pub fn notes(&self) -> &[String] {
         &self.notes
+    }
+
+    /// Formats which checks ran on which nodes, and which were skipped. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn coverage_summary(&self) -> String {
+        coverage::summary(&self.coverage)
     }
 
     /// Returns the highest severity, or `None` without findings.
@@ -232,7 +241,8 @@ pub(crate) async fn run(engine: &Engine) -> Preflight {
     let key_prefix = settings.key_prefix.clone();
     let fencing = settings.fencing(settings.unfenced);
     let input = EvaluationInput { nodes, has_quarantine, key_prefix, fencing };
-    Preflight { findings: evaluate(&input), notes: acl::notes(&input) }
+    let coverage = input.nodes.iter().map(|node| Coverage::new(&input, node)).collect();
+    Preflight { findings: evaluate(&input), notes: acl::notes(&input), coverage }
 }
 
 /// Returns the key with which ACL permissions are checked. It is never read or written.

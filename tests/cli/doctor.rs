@@ -75,3 +75,47 @@ async fn doctor_exits_78_when_writes_or_scripts_are_disabled() {
             .assert_stdout(check);
     }
 }
+
+#[tokio::test]
+async fn doctor_does_not_list_skipped_checks_as_checked() {
+    let server = Server::start();
+    let all = "version, role, writes, replicas, eviction, persistence, clock";
+    let ended = run_on(&[], &["--nodes", &server.url(), "doctor"]).await;
+    ended.assert_stdout(&format!("checked {} ({all}", server.name()));
+    let has_acl_check = server.version() >= (7, 0);
+    assert_eq!(ended.out.contains("clock, ACL permissions)"), has_acl_check, "{ended:?}");
+    assert_eq!(ended.out.contains("skipped on "), !has_acl_check, "{ended:?}");
+
+    let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all", "-info", "-time"]);
+    let ended = run_on(&[], &["--nodes", &url, "doctor"]).await;
+    let checked = if has_acl_check { "writes, ACL permissions" } else { "writes" };
+    let skipped = "version, role, replicas, eviction, persistence, clock";
+    let expected = format!("checked {0} ({checked})\nskipped on {0}: {skipped}", server.name());
+    assert!(ended.assert_code(0).out.starts_with(&expected), "{ended:?}");
+}
+
+#[tokio::test]
+async fn doctor_does_not_list_unreachable_node_as_checked() {
+    let servers = Server::start_many(3);
+    servers[0].kill();
+    let ended = run_on(&servers, &["doctor"]).await;
+    let checked = format!("checked {}, {} (version, ", servers[1].name(), servers[2].name());
+    assert!(ended.out.starts_with(&checked), "{ended:?}");
+    ended.assert_stdout(&format!("\nskipped on {}: all checks\n", servers[0].name()));
+    let ended = run_on(&servers[..1], &["doctor"]).await;
+    assert!(ended.assert_code(69).out.starts_with("no server was checked\n"), "{ended:?}");
+}
+
+#[tokio::test]
+async fn quiet_doctor_prints_only_warnings_and_critical_findings() {
+    // The missing append-only file of a single server is only advice.
+    let server = [Server::start_with(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"])];
+    run_on(&server, &["doctor"]).await.assert_stdout("advice: ");
+    let ended = run_on(&server, &["doctor", "-q"]).await;
+    ended.assert_code(0).assert_stdout("[eviction]\n").assert_stdout("what to do: ");
+    assert!(ended.out.starts_with("warning: ") && ended.out.lines().count() == 3, "{ended:?}");
+    let found = run_on(&server, &["doctor", "-q", "--json"]).await.assert_no_stderr().json();
+    assert_eq!(found.iter().map(|finding| &finding["check"]).collect::<Vec<_>>(), ["eviction"]);
+    server[0].command(&["REPLICAOF", "127.0.0.1", &server[0].port().to_string()]);
+    run_on(&server, &["doctor", "-q"]).await.assert_code(78).assert_stdout("[not-master]");
+}

@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{Finding, LockManager, Node, Severity, internals::config::redact_trailing};
+use redlatch::{
+    Finding, LockManager, Node, Preflight, Severity, internals::config::redact_trailing,
+};
 use serde::Serialize;
 
 use crate::{
@@ -23,19 +25,25 @@ use crate::{
 pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
     let preflight = manager.preflight().await;
     let warnings = reporter.setting_warnings();
-    let server_findings = preflight.findings().iter().map(FindingView::new);
+    let is_shown = |finding: &&Finding| !options.quiet || finding.severity() >= Severity::Warning;
+    let server_findings = preflight.findings().iter().filter(is_shown).map(FindingView::new);
     let setting_findings =
         warnings.iter().map(|warning| FindingView::from_setting_warning(warning));
     let findings: Vec<_> = server_findings.chain(setting_findings).collect();
+    let settings = SharedSettings::from_options(options);
+    // Not `print_report`, which prints nothing with `--quiet`.
     if options.json {
-        let settings = SharedSettings::from_options(options);
-        let print_finding =
-            |finding| output::print_report(&JsonFinding { finding, settings: &settings }, options);
-        findings.into_iter().for_each(print_finding);
+        for finding in findings {
+            let line = serde_json::to_string(&JsonFinding { finding, settings: &settings });
+            let line = line.unwrap_or_else(|error| error.to_string());
+            output::print(format!("{line}\n").as_bytes());
+        }
         // Each finding includes the settings, but healthy servers produce no findings. So emit them as an event too.
-        reporter.emit(&Event::Settings(settings.clone()));
+        reporter.emit(&Event::Settings(settings));
+    } else if options.quiet {
+        output::print(format_findings(&findings).as_bytes());
     } else {
-        output::print_report(&format_report(&findings, preflight.notes(), options), options);
+        output::print(format_report(&findings, &preflight, &settings).as_bytes());
     }
     // A `no-answer` finding is critical only if the remaining nodes are not a majority.
     let critical_findings =
@@ -53,12 +61,6 @@ struct JsonFinding<'a> {
     #[serde(flatten)]
     finding: FindingView<'a>,
     settings: &'a SharedSettings,
-}
-
-impl Display for JsonFinding<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.finding.fmt(f)
-    }
 }
 
 #[derive(Debug, Serialize)]
@@ -109,29 +111,31 @@ impl Display for FindingView<'_> {
     }
 }
 
-/// Formats the text report. Findings with the same advice share one explanation, after the last of them.
-fn format_report(findings: &[FindingView<'_>], notes: &[String], options: &Options) -> String {
+/// Formats the full text report.
+fn format_report(
+    findings: &[FindingView<'_>],
+    preflight: &Preflight,
+    settings: &SharedSettings,
+) -> String {
     let mut text =
-        format!("{}\n{}", checked_summary(options), SharedSettings::from_options(options));
-    for (index, finding) in findings.iter().enumerate() {
-        let _written = write!(text, "\n{finding}");
-        if !findings[index + 1..].iter().any(|next| finding.has_same_advice(next)) {
-            let FindingView { consequence, advice, .. } = finding;
-            let _written =
-                write!(text, "\n    what can happen: {consequence}\n    what to do: {advice}");
-        }
-    }
-    notes.iter().for_each(|note| text.extend(["\nnote: ", &printable(note)]));
-    text.push_str(if findings.is_empty() { "\nno problems found" } else { "" });
+        format!("{}\n{settings}\n{}", preflight.coverage_summary(), format_findings(findings));
+    preflight.notes().iter().for_each(|note| text.extend(["note: ", &printable(note), "\n"]));
+    text.push_str(if findings.is_empty() { "no problems found\n" } else { "" });
     text
 }
 
-/// The first line of the report, which lists the nodes and the checks.
-fn checked_summary(options: &Options) -> String {
-    let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
-    let names: Vec<_> = nodes.map(|node| node.name().to_owned()).collect();
-    let checks = "version, role, writes, replicas, eviction, persistence, clock, ACL permissions";
-    format!("checked {} ({checks})", names.join(", "))
+/// Formats a line for each finding. Findings with the same advice share one explanation, after the last of them.
+fn format_findings(findings: &[FindingView<'_>]) -> String {
+    let mut text = String::new();
+    for (index, finding) in findings.iter().enumerate() {
+        let _written = writeln!(text, "{finding}");
+        if !findings[index + 1..].iter().any(|next| finding.has_same_advice(next)) {
+            let FindingView { consequence, advice, .. } = finding;
+            let _written =
+                writeln!(text, "    what can happen: {consequence}\n    what to do: {advice}");
+        }
+    }
+    text
 }
 
 /// The settings that must match on all hosts, shown for comparison. Values that may differ, such as passwords, are left
