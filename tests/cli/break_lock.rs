@@ -1,6 +1,11 @@
 //! `redlatch break`.
 
-use crate::process::{Running, redlatch, run_on};
+use std::path::Path;
+
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::process::{Finished, Running, redlatch, run_on};
 use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
 
@@ -124,4 +129,143 @@ async fn break_removes_lock_whose_counters_differ() {
         assert!(servers[1..].iter().all(|server| server.get("k").is_none()));
         servers[0].del("k");
     }
+}
+
+async fn break_as(servers: &[Server], holder: &str, key: &str) -> Finished {
+    run_on(servers, &["break", "--yes", "--holder", holder, key]).await
+}
+
+/// Starts a `run` with `args`, and waits until it has the lock.
+async fn hold(servers: &[Server], args: &[&str]) -> Running {
+    let args = [&["run", "--ttl", "10m"], args, &["sh", "-c", "echo up; exec sleep 600"]].concat();
+    let mut running = Running::start(&mut redlatch(servers, &args));
+    running.next_stdout_line().await;
+    running
+}
+
+#[tokio::test]
+async fn break_with_holder_frees_only_lock_with_exactly_that_name() {
+    let servers = Server::start_many(3);
+    let _running = hold(&servers, &["--holder", "job-42", "k"]).await;
+    for other in ["job-4", "job-421", "JOB-42"] {
+        let expected = format!("k is held by job-42, not by {other}; nothing was broken");
+        break_as(&servers, other, "k").await.assert_code(75).assert_stdout(&expected);
+    }
+    // There is nothing to confirm, so no terminal is needed.
+    let refused = run_on(&servers, &["break", "--json", "--holder", "job-4", "k"]).await;
+    let expected = json!({"key": "k", "outcome": "other-holder", "held_by": "job-42"});
+    assert_eq!(refused.assert_code(75).json(), [expected]);
+    run_on(&servers, &["break", "--holder", "job-42", "k"]).await.assert_code(64);
+    run_on(&servers, &["inspect", "k"]).await.assert_code(0);
+    break_as(&servers, "job-42", "k").await.assert_code(0).assert_stdout("broke k, held by job-42");
+    let free = run_on(&servers, &["break", "--json", "--holder", "job-42", "k"]).await;
+    assert_eq!(free.assert_code(75).json()[0]["outcome"], "not-held");
+}
+
+#[tokio::test]
+async fn break_with_holder_leaves_unnamed_lock_and_rejects_invalid_name() {
+    let servers = [Server::start()];
+    assert!(servers[0].foreign_lock("k", "another", secs(600)));
+    break_as(&servers, "another", "k").await.assert_code(75);
+    for name in ["", "a/b", &"x".repeat(65)] {
+        break_as(&servers, name, "k").await.assert_code(64).assert_stderr("holder's name");
+    }
+    assert_eq!(servers[0].get("k").as_deref(), Some("another"));
+}
+
+#[tokio::test]
+async fn break_with_holder_removes_only_marks_of_that_holder() {
+    let servers = Server::start_many(3);
+    for option in ["--min-hold", "--once"] {
+        let args = ["run", "-n", option, "1h", "--holder", "anna", "k", "true"];
+        run_on(&servers, &args).await.assert_code(0);
+        break_as(&servers, "bert", "k").await.assert_code(75);
+        break_as(&servers, "anna", "k").await.assert_code(0);
+        run_on(&servers, &["inspect", "k"]).await.assert_code(1);
+    }
+    run_on(&servers, &["run", "--once", "1h", "--holder", "anna", "m", "true"]).await;
+    servers[1..].iter().for_each(|server| server.del("m"));
+    break_as(&servers, "bert", "m").await.assert_code(75);
+    assert!(servers[0].get("m").is_some(), "the mark on a minority stays");
+}
+
+#[tokio::test]
+async fn break_with_holder_releases_only_readers_with_that_name() {
+    let servers = Server::start_many(3);
+    let mut readers = Vec::new();
+    for name in ["anna", "anna", "bert"] {
+        readers.push(hold(&servers, &["--shared", "--holder", name, "k"]).await);
+    }
+    break_as(&servers, "carl", "k").await.assert_code(75).assert_stdout("k is shared by 3 readers");
+    let broken = break_as(&servers, "anna", "k").await;
+    broken.assert_code(0).assert_stdout("released 2 readers of k, held by anna");
+    let status = run_on(&servers, &["inspect", "--json", "k"]).await.json();
+    assert_eq!(status[0]["readers"].as_array().unwrap().len(), 1, "{status:?}");
+    assert_eq!(status[0]["held_by"], "bert");
+}
+
+#[tokio::test]
+async fn break_with_holder_frees_only_permits_of_that_holder() {
+    let servers = [Server::start()];
+    for name in ["anna", "bert", "anna"] {
+        let args = ["run", "--permits", "3", "--min-hold", "1h", "--holder", name, "api", "true"];
+        run_on(&servers, &args).await.assert_code(0);
+    }
+    break_as(&servers, "carl", "api").await.assert_code(75).assert_stdout("carl has no permit");
+    let broken = run_on(&servers, &["break", "-y", "--json", "--holder", "anna", "api"]).await;
+    let reports = broken.assert_code(0).json();
+    assert_eq!(reports.iter().map(|report| &report["outcome"]).collect::<Vec<_>>(), ["broken"; 2]);
+    let status = run_on(&servers, &["inspect", "api"]).await;
+    status.assert_stdout("1 permit is taken").assert_stdout("bert");
+}
+
+#[tokio::test]
+async fn ci_recipe_holds_lock_across_steps_and_frees_only_its_own() {
+    let servers = [Server::start()];
+    let (_, recipe) = include_str!("../../docs/recipes.md").split_once("across CI steps").unwrap();
+    let blocks = recipe.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let [acquire, clean_up] = blocks.collect::<Vec<_>>()[..] else { panic!("{recipe}") };
+    let programs = Path::new(env!("CARGO_BIN_EXE_redlatch")).parent().unwrap();
+    let step = |script: &str, job: &str| {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-ec", script]).env_clear().env("CI_JOB_ID", job).kill_on_drop(true);
+        command.env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
+        command.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
+        Running::start(&mut command)
+    };
+    let assert_holder = async |name: &str| {
+        run_on(&servers, &["inspect", "staging"]).await.assert_code(0).assert_stdout(name);
+    };
+    step(acquire, "42").finish().await.assert_code(0);
+    let mut waiting = step(acquire, "43");
+    waiting.wait_for_stderr("waiting").await;
+    // Job 44 was cancelled before it got the lock.
+    step(clean_up, "44").finish().await.assert_code(0);
+    assert_holder("job-42").await;
+    step(clean_up, "42").finish().await.assert_code(0);
+    waiting.finish().await.assert_code(0);
+    step(clean_up, "42").finish().await.assert_code(0);
+    assert_holder("job-43").await;
+    servers[0].kill();
+    step(clean_up, "43").finish().await.assert_code(1);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn break_with_holder_spares_lock_that_changes_hands_during_prompt() {
+    let servers = [Server::start()];
+    let keep = async |name: &str| {
+        let args = ["run", "-n", "--min-hold", "1h", "--holder", name, "k", "true"];
+        run_on(&servers, &args).await.assert_code(0);
+    };
+    keep("anna").await;
+    let line = "redlatch --node-timeout 10s break --holder anna k; exit $?";
+    let mut session = crate::terminal::Session::start(&servers[0], line);
+    session.wait_for_output("[y/N] ").await;
+    servers[0].del("k");
+    keep("bert").await;
+    session.type_keys("y\n").await;
+    session.wait_for_output("nothing was broken").await;
+    assert_eq!(session.end().await, Some(75));
+    run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout("bert");
 }

@@ -37,10 +37,7 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
         "run, lead: the lock was lost while the command ran; the command was terminated if possible",
     ),
     (OS_ERROR, "operating system error"),
-    (
-        HELD,
-        "run: the lock is held (-E changes this code); break: it cannot be broken, or you declined",
-    ),
+    (HELD, "run: the lock is held (see -E); break: unbreakable, declined, or not held by --holder"),
     (CONFIG, "doctor: a critical problem was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
@@ -55,10 +52,13 @@ static LAST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// Formats the table of exit codes for `--help`.
 pub(crate) fn help() -> String {
-    let lines = DESCRIPTIONS
-        .iter()
-        .map(|(code, description)| format!("  {:<7}{description}", code_label(*code)));
+    let lines = table().map(|(code, description)| format!("  {code:<7}{description}"));
     ["Exit codes:".to_owned()].into_iter().chain(lines).collect::<Vec<_>>().join("\n")
+}
+
+/// The exit codes as they are displayed, each with its description.
+pub(crate) fn table() -> impl Iterator<Item = (String, &'static str)> {
+    DESCRIPTIONS.iter().map(|(code, description)| (code_label(*code), *description))
 }
 
 fn code_label(code: u8) -> String {

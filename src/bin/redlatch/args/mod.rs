@@ -21,6 +21,11 @@ Examples:
   redlatch inspect nightly                         who holds it?
   redlatch list                                    which locks are held?";
 
+const BREAK_EXAMPLES: &str = "\
+Examples:
+  redlatch break nightly                         show the holder, and prompt for confirmation
+  redlatch break --yes --holder job-42 staging   free the lock only if job-42 has it";
+
 /// Run commands under distributed locks on Redis.
 ///
 /// A lock is a lease on one Redis server, or on a majority of several independent ones (Redlock). It expires after its
@@ -69,8 +74,9 @@ pub(crate) struct Options {
     /// Give up if too few servers are available for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
-    /// then 69. `run --no-wait` does not wait for a holder. A wrong password or a missing ACL permission fails immediately.
-    /// `lead` keeps retrying through outages.
+    /// then 69. `run --no-wait` and `run --once` do not wait for a holder, but do retry an outage for this long. With 0,
+    /// an outage fails at once. So does a wrong password or a missing ACL permission. `lead` keeps retrying through
+    /// outages.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,
 
@@ -182,9 +188,16 @@ pub(crate) enum Task {
     /// for the prompt.
     ///
     /// For a shared lock, it releases the readers that it found. Readers that join later keep the lock.
+    #[command(after_help = BREAK_EXAMPLES)]
     Break {
         /// Name of the lock
         key: String,
+        /// Break the lock only if the holder with exactly this name has it; otherwise exit with 75, even if it is free
+        ///
+        /// This includes a lock that the holder left with --min-hold or --once. Of a shared lock or a semaphore, only
+        /// the readers or permits with this name are released. A lock without a holder name never matches.
+        #[arg(long, value_name = "NAME")]
+        holder: Option<String>,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -195,8 +208,19 @@ pub(crate) enum Task {
     Ping,
     /// Check the servers for problems that make locks unsafe: replicas, eviction, missing ACL permissions, clock skew
     ///
-    /// Each finding says what can happen and what to do. The exit code is 78 if a finding is critical, 69 if too few
-    /// servers respond, otherwise 0.
+    /// Each finding says what can happen and what to do, and has one of four severities. With --quiet, only critical
+    /// findings and warnings are printed.
+    ///
+    /// critical: locks do not work, or a lock can have two holders. The exit code is 69 if too few servers respond,
+    /// otherwise 78.
+    ///
+    /// warning: locks work, but are slower, tolerate fewer failures, or can have two holders in some circumstances, as
+    /// on a server that evicts keys. The exit code is 0, although the library's Preflight::is_ok is false, as it is for
+    /// a critical finding.
+    ///
+    /// advice: a setting could be better. The exit code is 0.
+    ///
+    /// unchecked: a check was skipped, usually for lack of an ACL permission. The exit code is 0.
     Doctor,
     /// Print completions for a shell
     ///

@@ -10,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{LockManager, LockStatus, LockTicket};
+use futures_util::future::join_all;
+use redlatch::{LockManager, LockStatus, LockTicket, Node};
 use serde::Serialize;
 
 use super::inspect::{LockReport, held_permits};
@@ -36,45 +37,143 @@ const MAX_LISTED_PERMITS: usize = 8;
 /// TTL of the adopted lock. It limits how long the key remains if the release fails.
 const ADOPT_TTL: Duration = Duration::from_secs(5);
 
-/// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. Returns the exit code.
+/// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. With `holder`, breaks only
+/// what that holder has. Returns the exit code.
 pub(super) async fn break_lock(
     key: &str,
+    holder: Option<&str>,
     is_confirmed: bool,
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let status = manager.inspect(key).await?;
-    let outcome = match status.ticket(key, options.cap_default_ttl(ADOPT_TTL)) {
-        // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or kept
-        // for a minimum hold time) can still block an acquire.
-        None if manager.forget_marks(key).await? > 0 => Outcome::Cleared,
-        None => Outcome::NotHeld,
-        Some(_) if !is_confirmed && !confirm_break(key, &status)? => Outcome::Declined,
-        Some(_) if !status.readers().is_empty() => {
-            match manager.release_readers(key, &status).await? {
-                0 => Outcome::Gone,
-                _ => Outcome::Broken,
-            }
-        }
-        Some(ticket) => adopt_and_release(ticket, manager).await?,
-    };
-    let holder = HolderInfo::from_status(&status).unwrap_or_default();
-    let may_be_data = holder.may_be_data();
-    let HolderInfo { held_by, readers, .. } = holder;
-    let permits = match outcome {
-        Outcome::NotHeld => {
-            held_permits(key, manager).await.into_iter().map(|(key, _)| key).collect()
-        }
-        _ => Vec::new(),
-    };
-    let report = Report { key: key.to_owned(), outcome, held_by, readers, may_be_data, permits };
-    output::print_report(&report, options);
-    Ok(outcome.code())
+    let request = Request { is_confirmed, manager, options };
+    match holder {
+        Some(name) => request.break_for_holder(key, name).await,
+        None => request.break_for_anyone(key).await,
+    }
 }
 
-fn confirm_break(key: &str, status: &LockStatus) -> Result<bool, Failure> {
-    let lock = LockReport::new(key, status);
-    confirm(&format!("{lock}\nBreak it? {CONSEQUENCE}"))
+struct Request<'a> {
+    /// Whether `--yes` was given.
+    is_confirmed: bool,
+    manager: &'a LockManager,
+    options: &'a Options,
+}
+
+impl Request<'_> {
+    async fn break_for_anyone(&self, key: &str) -> Result<u8, Failure> {
+        let status = self.manager.inspect(key).await?;
+        let outcome = match self.break_whole_lock(key, &status).await? {
+            // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or
+            // kept for a minimum hold time) can still block an acquire.
+            Outcome::NotHeld if self.manager.forget_marks(key).await? > 0 => Outcome::Cleared,
+            outcome => outcome,
+        };
+        let mut report = Report::new(key, outcome, &status, None);
+        if outcome == Outcome::NotHeld {
+            let permits = held_permits(key, self.manager).await;
+            report.permits = permits.into_iter().map(|(key, _)| key).collect();
+        }
+        Ok(self.print(&report))
+    }
+
+    /// Breaks the lock, the readers or the semaphore permits that have the holder name `name`.
+    ///
+    /// The name is part of the owner token, and each release names the token that was read. So a lock that changes
+    /// hands after the comparison is left alone.
+    async fn break_for_holder(&self, key: &str, name: &str) -> Result<u8, Failure> {
+        check_holder_name(name)?;
+        let status = self.manager.inspect(key).await?;
+        if status.is_held() {
+            return Ok(self.print(&self.break_if_held_by(key, &status, name).await?));
+        }
+        let permits = held_permits(key, self.manager).await;
+        let mut code = None;
+        for (key, status) in permits.iter().filter(|(_, status)| status.holder() == Some(name)) {
+            code = code.max(Some(self.print(&self.break_if_held_by(key, status, name).await?)));
+        }
+        Ok(code.unwrap_or_else(|| {
+            let permits = permits.into_iter().map(|(key, _)| key).collect();
+            self.print(&Report {
+                permits,
+                ..Report::new(key, Outcome::NotHeld, &status, Some(name))
+            })
+        }))
+    }
+
+    async fn break_if_held_by(
+        &self,
+        key: &str,
+        status: &LockStatus,
+        name: &str,
+    ) -> Result<Report, Failure> {
+        let has_name = |status: &&LockStatus| status.holder() == Some(name);
+        let readers: Vec<_> = status.readers().iter().filter(has_name).collect();
+        if let Some(first) = readers.first() {
+            let question = format!("Release the readers named {name}?");
+            let outcome = match self.confirm(key, status, &question)? {
+                true => release_each(key, &readers, self.manager).await?,
+                false => Outcome::Declined,
+            };
+            let readers = readers.iter().copied().filter_map(ReaderInfo::from_status).collect();
+            return Ok(Report { readers, ..Report::new(key, outcome, first, Some(name)) });
+        }
+        let outcome = match has_name(&status) {
+            true => self.break_whole_lock(key, status).await?,
+            false => Outcome::OtherHolder,
+        };
+        Ok(Report::new(key, outcome, status, Some(name)))
+    }
+
+    /// Releases the holder in `status`, or all of its readers.
+    async fn break_whole_lock(&self, key: &str, status: &LockStatus) -> Result<Outcome, Failure> {
+        Ok(match status.ticket(key, self.options.cap_default_ttl(ADOPT_TTL)) {
+            None => Outcome::NotHeld,
+            Some(_) if !self.confirm(key, status, "Break it?")? => Outcome::Declined,
+            Some(_) if !status.readers().is_empty() => {
+                match self.manager.release_readers(key, status).await? {
+                    0 => Outcome::Gone,
+                    _ => Outcome::Broken,
+                }
+            }
+            Some(ticket) => adopt_and_release(ticket, self.manager).await?,
+        })
+    }
+
+    fn confirm(&self, key: &str, status: &LockStatus, question: &str) -> Result<bool, Failure> {
+        let lock = LockReport::new(key, status);
+        Ok(self.is_confirmed || confirm(&format!("{lock}\n{question} {CONSEQUENCE}"))?)
+    }
+
+    /// Prints `report`, and returns its exit code.
+    fn print(&self, report: &Report) -> u8 {
+        output::print_report(report, self.options);
+        report.code()
+    }
+}
+
+/// Rejects a name that `run --holder` rejects too, such as an empty one from an unset variable. The library checks the
+/// name when it builds a manager.
+fn check_holder_name(name: &str) -> redlatch::Result<()> {
+    LockManager::quorum([Node::in_memory()]).holder(name).build().map(drop)
+}
+
+/// Releases each of `readers` by its owner token.
+async fn release_each(
+    key: &str,
+    readers: &[&LockStatus],
+    manager: &LockManager,
+) -> Result<Outcome, Failure> {
+    let owners = readers.iter().filter_map(|reader| reader.owner_token());
+    let mut outcome = Outcome::Gone;
+    for result in join_all(owners.map(|owner| manager.release(key, owner))).await {
+        match result {
+            Ok(()) => outcome = Outcome::Broken,
+            Err(error) if error.is_not_held() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(outcome)
 }
 
 /// Adopts the lock and releases it. Adoption fails if the lock has changed hands since the ticket was made.
@@ -111,7 +210,7 @@ struct Report {
     key: String,
     outcome: Outcome,
     held_by: Option<String>,
-    /// The readers that were found, if the lock is shared.
+    /// The readers that were found, if the lock is shared. If some have the name in `--holder`, only those.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     readers: Vec<ReaderInfo>,
     /// See [`HolderInfo::may_be_data`].
@@ -120,15 +219,20 @@ struct Report {
     /// The keys of the held permits, if `key` is the name of a semaphore.
     #[serde(skip)]
     permits: Vec<String>,
+    /// The value of `--holder`.
+    #[serde(skip)]
+    only_holder: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Outcome {
     Broken,
     /// The user did not confirm.
     Declined,
     NotHeld,
+    /// The lock is held, but not by the holder in `--holder`.
+    OtherHolder,
     /// The lock was not held, but marks left on some nodes by a release were deleted.
     Cleared,
     /// The lock expired or was released before it could be broken.
@@ -137,12 +241,44 @@ enum Outcome {
     Unbreakable,
 }
 
-impl Outcome {
-    const fn code(self) -> u8 {
-        match self {
-            Self::Broken | Self::Cleared => 0,
-            Self::NotHeld | Self::Gone => exit::FREE,
-            Self::Declined | Self::Unbreakable => exit::HELD,
+impl Report {
+    fn new(key: &str, outcome: Outcome, status: &LockStatus, only_holder: Option<&str>) -> Self {
+        let holder = HolderInfo::from_status(status).unwrap_or_default();
+        Self {
+            key: key.to_owned(),
+            outcome,
+            may_be_data: holder.may_be_data(),
+            held_by: holder.held_by,
+            readers: holder.readers,
+            permits: Vec::new(),
+            only_holder: only_holder.map(printable),
+        }
+    }
+
+    const fn code(&self) -> u8 {
+        match self.outcome {
+            Outcome::Broken | Outcome::Cleared => 0,
+            Outcome::NotHeld | Outcome::Gone if self.only_holder.is_none() => exit::FREE,
+            Outcome::NotHeld
+            | Outcome::Gone
+            | Outcome::OtherHolder
+            | Outcome::Declined
+            | Outcome::Unbreakable => exit::HELD,
+        }
+    }
+
+    fn not_held_message(&self) -> String {
+        let key = printable(&self.key);
+        match (self.permits.first(), &self.only_holder) {
+            (None, _) => format!("{key} is free: there is nothing to break"),
+            (Some(_), Some(name)) => {
+                format!("{name} has no permit of the semaphore {key}; nothing was broken")
+            }
+            (Some(first), None) => format!(
+                "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one: redlatch break {}",
+                printable(&join_first(&self.permits, MAX_LISTED_PERMITS)),
+                shell_quote(first)
+            ),
         }
     }
 }
@@ -152,13 +288,19 @@ impl Display for Report {
         let key = printable(&self.key);
         let holder = self.held_by.as_deref().unwrap_or("nobody");
         let names = readers::format_reader_names(&self.readers);
+        let count = readers::format_count(self.readers.len());
         match self.outcome {
-            Outcome::Broken if !self.readers.is_empty() => {
-                write!(
-                    f,
-                    "broke {key}, shared by {}: {names}",
-                    readers::format_count(self.readers.len())
-                )
+            Outcome::Broken if !self.readers.is_empty() => match self.only_holder {
+                Some(_) => write!(f, "released {count} of {key}, held by {holder}"),
+                None => write!(f, "broke {key}, shared by {count}: {names}"),
+            },
+            Outcome::OtherHolder => {
+                let name = self.only_holder.as_deref().unwrap_or_default();
+                match self.readers.len() {
+                    0 => write!(f, "{key} is held by {holder}")?,
+                    _ => write!(f, "{key} is shared by {count} ({names})")?,
+                }
+                write!(f, ", not by {name}; nothing was broken")
             }
             Outcome::Gone if !self.readers.is_empty() => {
                 write!(f, "{key} is no longer held by {names}; nothing was broken")
@@ -170,15 +312,7 @@ impl Display for Report {
             ),
             Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
             Outcome::Declined => write!(f, "left {key} as it was"),
-            Outcome::NotHeld => match self.permits.first() {
-                Some(first) => write!(
-                    f,
-                    "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one: redlatch break {}",
-                    printable(&join_first(&self.permits, MAX_LISTED_PERMITS)),
-                    shell_quote(first)
-                ),
-                None => write!(f, "{key} is free: there is nothing to break"),
-            },
+            Outcome::NotHeld => f.write_str(&self.not_held_message()),
             Outcome::Cleared => {
                 write!(f, "{key} was not held; removed the leftovers of an incomplete release")
             }
