@@ -119,6 +119,40 @@ async fn completions_and_man_pages_cover_every_subcommand() {
 }
 
 #[tokio::test]
+async fn man_pages_have_usual_sections_with_one_entry_per_item() {
+    for args in [&["man"][..], &["man", "run"], &["man", "lead"], &["man", "break"]] {
+        let page = run(bare_command(args)).await;
+        let headings = page.out.lines().filter_map(|line| line.strip_prefix(".SH "));
+        let headings: Vec<_> = headings.filter(|heading| *heading != "SUBCOMMANDS").collect();
+        let expected = "NAME SYNOPSIS DESCRIPTION OPTIONS \"GLOBAL OPTIONS\" \"EXIT STATUS\" \
+                        ENVIRONMENT EXAMPLES \"SEE ALSO\"";
+        assert_eq!(headings.join(" "), expected, "{args:?}");
+        page.assert_stdout(".TP\n\\fB69\\fR\ntoo few servers answered\n")
+            .assert_stdout(".TP\n\\fBREDLATCH_NODES\\fR\n")
+            .assert_stdout(".TP\n\\fBREDLATCH_TLS_KEY\\fR\n");
+    }
+    run(bare_command(&["man", "run"]))
+        .await
+        .assert_stdout(".TP\n\\fBredlatch run nightly ./report.sh\\fR\nwait for the lock, run")
+        .assert_stdout(".TP\n\\fBREDLATCH_FENCING_TOKEN\\fR\n");
+}
+
+#[tokio::test]
+async fn man_synopsis_shows_own_options_with_values() {
+    let synopsis = async |args: &[&str]| {
+        let page = run(bare_command(args)).await.out;
+        let section = page.split(".SH ").find(|section| section.starts_with("SYNOPSIS")).unwrap();
+        let markup = ["\\fB", "\\fI", "\\fR", "\\"];
+        markup.iter().fold(section.to_owned(), |text, markup| text.replace(markup, ""))
+    };
+    let text = synopsis(&["man", "run"]).await;
+    assert!(text.contains("[--ttl TIME]") && text.contains("KEY [--] COMMAND..."), "{text}");
+    assert!(!text.contains("--nodes") && !text.contains("--pass-nodes"), "{text}");
+    let text = synopsis(&["man"]).await;
+    assert!(text.contains("\"redlatch inspect\"\n[OPTIONS] KEY\n"), "{text}");
+}
+
+#[tokio::test]
 async fn version_lists_features_only_with_verbose() {
     let version = concat!("redlatch ", env!("CARGO_PKG_VERSION"), "\n");
     for args in [&["--version"][..], &["-V"]] {
