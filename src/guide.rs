@@ -38,6 +38,7 @@ macro_rules! link_definitions {
             "[changelog]: https://github.com/redlatch/redlatch/blob/main/CHANGELOG.md\n",
             "[changing credentials]: crate::guide::operations#credentials-that-change\n",
             "[choosing]: crate::guide::choosing\n",
+            "[CI steps]: crate::guide::recipes#a-lock-across-ci-steps\n",
             "[command]: crate::guide::cli\n",
             "[compatibility]: crate::guide::compatibility\n",
             "[configuration]: crate::guide::configuration\n",

@@ -21,12 +21,25 @@ async fn double_dash_before_command_is_optional() {
 }
 
 #[tokio::test]
+async fn last_of_shared_and_exclusive_applies() {
+    let servers = [Server::start()];
+    for (first, last, is_shared) in [("-s", "-x", false), ("-x", "-s", true)] {
+        let inspect = [env!("CARGO_BIN_EXE_redlatch"), "inspect", "k"];
+        let ended = run_on(&servers, &[&["run", first, last, "k"][..], &inspect].concat()).await;
+        assert_eq!(ended.assert_code(0).out.contains("shared by"), is_shared, "{ended:?}");
+    }
+}
+
+#[tokio::test]
 async fn flock_style_flags_are_supported() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(600)));
     for (args, code) in [
         (&["run", "-n", "k", "true"][..], 75),
         (&["run", "--nonblock", "k", "true"], 75),
+        (&["run", "-x", "--nonblocking", "k", "true"], 75),
+        (&["run", "-en", "k", "true"], 75),
+        (&["run", "--exclusive", "-x", "-n", "k", "true"], 75),
         (&["run", "-n", "-E", "3", "k", "true"], 3),
         (&["run", "-w", "0.2", "--conflict-exit-code", "0", "k", "true"], 0),
         (&["run", "--timeout", "0.2s", "k", "true"], 75),

@@ -13,7 +13,7 @@ Examples:
   redlatch run nightly ./report.sh                       wait for the lock, run, release
   redlatch run --wait 5m nightly ./report.sh             wait at most 5 minutes
   redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
-  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; another host retries on failure
+  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; retry if a host fails
   redlatch run --permits 3 api ./import.sh               up to 3 at a time
   redlatch run -s schema ./report.sh                     with other readers, but never with a writer";
 
@@ -55,7 +55,7 @@ pub(crate) struct Run {
     pub(crate) shared: bool,
 
     /// Hold the lock alone, which is the default; of -s and -x, the last one applies
-    #[arg(long, short = 'x', short_alias = 'e', overrides_with = "shared")]
+    #[arg(long, short = 'x', short_alias = 'e', overrides_with_all = ["shared", "exclusive"])]
     exclusive: bool,
 
     /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number

@@ -17,7 +17,7 @@ Examples:
   redlatch run nightly ./report.sh                 wait for the lock, run, release
   redlatch run -n nightly ./report.sh              exit with 75 if the lock is held
   redlatch run --permits 3 api ./import.sh         up to 3 at a time
-  redlatch lead scheduler ./scheduler              one leader, the others stand by
+  redlatch lead --forward-to command web ./serve   one leader, the others stand by
   redlatch inspect nightly                         who holds it?
   redlatch list                                    which locks are held?";
 
