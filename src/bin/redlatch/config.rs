@@ -34,6 +34,13 @@ const LONG_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The byte order mark and the zero-width space, which are neither white space nor control characters.
 const INVISIBLE_CHARS: [char; 2] = ['\u{feff}', '\u{200b}'];
 
+/// Words in the names that other tools use for what `REDLATCH_NODES` holds.
+const NODES_SYNONYMS: [&str; 4] = ["URL", "URLS", "HOST", "HOSTS"];
+/// The Jaro-Winkler similarity from which a variable counts as a misspelling of a setting.
+const MIN_SIMILARITY: f64 = 0.8;
+/// A shorter name is part of a setting's name only by chance.
+const MIN_PART_LENGTH: usize = 3;
+
 /// Lower bound of the release timeout for `run --once`.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -106,12 +113,13 @@ pub(crate) fn redact_arguments(error: &mut clap::Error) {
     }
 }
 
-/// Warns about unknown `REDLATCH_*` variables, and suggests the closest known name.
+/// Warns about unknown `REDLATCH_*` variables, and suggests a known name if one is close.
 pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     for name in unknown_variables() {
-        let suggestion = closest_setting(&name);
+        let suggestion = closest_setting(&name).map(|setting| format!(": did you mean {setting}?"));
         let name = printable(&name);
-        let message = format!("unknown environment variable {name}: did you mean {suggestion}?");
+        let message =
+            format!("unknown environment variable {name}{}", suggestion.unwrap_or_default());
         reporter.warn_about_setting(message);
     }
 }
@@ -129,17 +137,21 @@ pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
     }
 }
 
-/// The known variable whose name is most similar to `name`.
-fn closest_setting(name: &str) -> &'static str {
+/// The known variable that was probably meant by `name`, if any.
+fn closest_setting(name: &str) -> Option<&'static str> {
     let normalize = |name: &str| name.to_uppercase().replace("REDLATCH_", "");
     let typo = normalize(name);
+    if typo.split('_').any(|word| NODES_SYNONYMS.contains(&word)) {
+        return Some(vars::NODES.name);
+    }
     let similarity = |setting: &str| {
         let setting = normalize(setting);
-        let is_substring = setting.contains(&typo) || typo.contains(&setting);
-        f64::from(u8::from(is_substring)) + strsim::jaro_winkler(&setting, &typo)
+        let is_part =
+            typo.len() >= MIN_PART_LENGTH && setting.contains(&typo) || typo.contains(&setting);
+        f64::from(u8::from(is_part)) + strsim::jaro_winkler(&setting, &typo)
     };
-    let closest_setting = SETTINGS.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-    closest_setting.copied().unwrap_or_default()
+    let close = SETTINGS.iter().copied().filter(|setting| similarity(setting) >= MIN_SIMILARITY);
+    close.max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
 }
 
 /// Builds the manager without connecting. Also normalizes `cli.options.nodes` to one URL per node.
@@ -298,7 +310,14 @@ mod tests {
             ("REDLATCH_QUARANTINE", "REDLATCH_RESTART_QUARANTINE"),
             ("REDLATCH_TLS_CA_FILE", "REDLATCH_TLS_CA"),
         ] {
-            assert_eq!(closest_setting(typo), expected, "{typo}");
+            assert_eq!(closest_setting(typo), Some(expected), "{typo}");
+        }
+    }
+
+    #[test]
+    fn closest_setting_is_none_for_unrelated_name() {
+        for name in ["TTL", "WAIT", "HOLDER", "DEBUG", "LOG", "E", ""] {
+            assert_eq!(closest_setting(&format!("REDLATCH_{name}")), None, "{name}");
         }
     }
 }
