@@ -206,3 +206,42 @@ async fn leader_subcommand_shows_current_leader_and_changes() {
     leader.finish().await.assert_code(143);
     assert_eq!(watch.next_stdout_line().await, "job has no leader");
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn standby_without_terminal_ignores_reload_signals() {
+    const RELOAD: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
+    let url = servers[0].create_user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "");
+    assert!(servers[0].foreign_lock("job", "another", Duration::from_secs(600)));
+    let password = "echo up > fetching; while ! test -e go; do sleep 0.02; done; echo right";
+    let mut command = tokio::process::Command::new("setsid");
+    command
+        .args([env!("CARGO_BIN_EXE_redlatch"), "--json", "--node-timeout=10s", "--nodes", &url])
+        .args(["--password-command", password, "lead", "job"])
+        .args(["sh", "-c", "echo up > up; exec sleep 600"])
+        .kill_on_drop(true);
+    let mut standby = Running::start(workdir.apply_to(&mut command));
+    workdir.wait_for_file("fetching").await;
+    RELOAD.into_iter().for_each(|signal| standby.signal(signal));
+    std::fs::write(workdir.path("go"), "").unwrap();
+    standby.wait_for_event("waiting").await;
+    RELOAD.into_iter().for_each(|signal| standby.signal(signal));
+    servers[0].del("job");
+    workdir.wait_for_file("up").await;
+    // The exit code shows that the job neither got the earlier HUP or USR1, nor inherited USR2 as ignored.
+    standby.signal(Signal::USR2);
+    standby.finish().await.assert_code(128 + Signal::USR2.as_raw());
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn standby_exits_when_its_terminal_hangs_up() {
+    let (server, workdir) = (Server::start(), WorkDir::new());
+    assert!(server.foreign_lock("job", "another", Duration::from_secs(600)));
+    let line = format!("echo $$ > {}; exec redlatch lead job true", workdir.path("pid").display());
+    let mut session = crate::terminal::Session::start(&server, &line);
+    session.wait_for_output("waiting for job").await;
+    drop(session);
+    workdir.wait_for_exit("pid").await;
+}

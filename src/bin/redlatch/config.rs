@@ -26,6 +26,7 @@ use crate::{
     },
     password::Password,
     process::signals::{FORWARDED, Signals},
+    standby,
 };
 
 const KEY_PREFIX_OPTION: &str = "--key-prefix";
@@ -282,9 +283,10 @@ impl Login {
         let password = self.password.as_ref()?;
         // By default these signals would terminate redlatch immediately and orphan the password command.
         let mut signals = Signals::catch(FORWARDED).ok()?;
+        let ignored = if matches!(task, Task::Lead(_)) { standby::ignored_signals() } else { &[] };
         select! {
             biased;
-            signal = signals.next() => return Some(signal),
+            signal = standby::next_signal(&mut signals, ignored) => return Some(signal),
             () = password.prefetch() => {}
         }
         // `run`, `lead` and `list --watch` handle signals themselves. The other subcommands need the default actions.

@@ -7,6 +7,7 @@ mod exit;
 mod output;
 mod password;
 mod process;
+mod standby;
 
 use std::{
     io::{Write, stderr},

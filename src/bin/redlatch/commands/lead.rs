@@ -21,6 +21,7 @@ use crate::{
         Job, Outcome, program,
         signals::{FORWARDED, Signals, suspend},
     },
+    standby,
 };
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
@@ -38,6 +39,7 @@ pub(super) async fn lead(
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
+    let ignored = standby::ignored_signals();
     let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
@@ -58,9 +60,9 @@ pub(super) async fn lead(
     loop {
         // A new callback for each term, so that the previous term's failure state is not carried over.
         let election = election.clone().on_renewal(acquire::renewal_callback(reporter));
-        let guard = match wait_until_elected(&election, &lead.name, manager, &mut signals, reporter)
-            .await?
-        {
+        let elected =
+            wait_until_elected(&election, &lead.name, manager, &mut signals, ignored, reporter);
+        let guard = match elected.await? {
             Ok(guard) => guard,
             Err(signal) => {
                 reporter.emit(&Event::Interrupted { key: lead.name, signal: signal.as_raw() });
@@ -109,12 +111,13 @@ async fn run_term(
     }
 }
 
-/// Campaigns until elected or interrupted by a signal, through outages of any length.
+/// Campaigns until elected or interrupted by a signal that is not in `ignored`, through outages of any length.
 async fn wait_until_elected(
     election: &Election,
     name: &str,
     manager: &LockManager,
     signals: &mut Signals,
+    ignored: &[Signal],
     reporter: &Reporter,
 ) -> Result<Result<LockGuard, Signal>, Failure> {
     let progress = Progress::new(manager, vec![name.to_owned()], reporter);
@@ -123,7 +126,7 @@ async fn wait_until_elected(
     loop {
         select! {
             biased;
-            signal = signals.next() => match signal {
+            signal = standby::next_signal(signals, ignored) => match signal {
                 // The TSTP handler of an earlier term is still installed. No job is running now, so suspending is safe.
                 Signal::TSTP => suspend(),
                 signal => return Ok(Err(signal)),
