@@ -5,6 +5,10 @@ pub mod model;
 #[cfg(feature = "model")]
 pub mod readers;
 
+use std::time::Duration;
+
+use crate::{Error, engine::outage::QuorumHealth};
+
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
 
@@ -13,6 +17,16 @@ pub const NODE_TARGET: &str = crate::targets::NODE;
 
 /// The field `part` of the warning about a URL that has a user but no password.
 pub const USER_WITHOUT_PASSWORD: &str = crate::transport::url::USER_WITHOUT_PASSWORD;
+
+/// The outage patience of a request that has no wait timeout, unless the manager sets one.
+pub const DEFAULT_OUTAGE_TIMEOUT: Duration = crate::acquire::policy::DEFAULT_OUTAGE_TIMEOUT;
+
+/// Whether a single attempt failed because too few nodes replied, for a reason that may go away by itself.
+#[must_use]
+pub fn is_outage(error: &Error) -> bool {
+    error.is_unavailable()
+        && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
+}
 
 /// Parsers for environment variables and files.
 pub mod config {

@@ -224,6 +224,16 @@ impl LockRequest {
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
+    /// Like [`try_acquire`](Self::try_acquire), but a reader does not yield to a waiting writer. Only for the CLI, when
+    /// that writer is waiting for a reader that cannot end before this one.
+    #[doc(hidden)]
+    pub async fn try_acquire_ignoring_turn(mut self) -> Result<LockGuard> {
+        let spec = LockSpec { precedence: Precedence::Ignore, ..self.take_spec(false)? };
+        let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
+        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        Ok(into_guard(self.options.min_hold, claim_guard))
+    }
+
     /// Extends the lock if the [owner token](Self::owner) already holds it. Otherwise acquires the lock, and waits like
     /// [`acquire`](Self::acquire) while another owner holds it.
     ///

@@ -32,6 +32,8 @@ mod lead;
 mod list;
 mod loss;
 mod messages;
+mod nested;
+mod no_wait;
 mod nodes;
 mod once;
 mod password;

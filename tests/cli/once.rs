@@ -221,3 +221,19 @@ async fn exit_0_after_term_or_int_is_not_marked_as_done() {
         );
     }
 }
+
+#[tokio::test]
+async fn skip_for_nearly_expired_mark_warns_even_with_quiet() {
+    let servers = [Server::start()];
+    let args = ["run", "--once", "24h", "k", "echo", "ran"];
+    let run_with = async |option| run_on(&servers, &[&[option][..], &args].concat()).await;
+    run_with("-q").await.assert_stdout("ran\n");
+    servers[0].command(&["EXPIRE", "k", "9000"]);
+    run_with("-q").await.assert_code(0).assert_silent();
+    servers[0].command(&["EXPIRE", "k", "8000"]);
+    let skipped = run_with("-q").await;
+    skipped.assert_code(0).assert_stderr("skipped k, whose done mark expires in only 2h");
+    assert_eq!(skipped.out, "");
+    let skipped = run_with("--json").await;
+    skipped.assert_stderr(r#"{"event":"done""#).assert_stderr(r#"{"event":"warning""#);
+}

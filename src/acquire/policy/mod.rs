@@ -39,7 +39,7 @@ pub(super) const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1_800)
 const FALLBACK_POLL_JITTER: Duration = Duration::from_millis(400);
 /// How long a waiter tolerates an outage (no majority is reachable) if neither `outage_patience` nor a wait timeout is
 /// set.
-pub(super) const DEFAULT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delays between attempts during an outage, if retries are unlimited.
 const OUTAGE_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 /// The minimum time allowed for a waiter's first attempt, even if its wait deadline has passed while it was queued.

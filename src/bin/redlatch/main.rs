@@ -3,6 +3,7 @@
 mod args;
 mod commands;
 mod config;
+mod enclosing;
 mod exit;
 mod output;
 mod password;

@@ -8,12 +8,16 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{LockAnyRequest, LockGuard, LockManager, LockRequest, Once, RenewalEvent};
+use redlatch::{
+    LockAnyRequest, LockGuard, LockManager, LockRequest, Once, RenewalEvent,
+    internals::DEFAULT_OUTAGE_TIMEOUT,
+};
 use rustix::process::Signal;
 use tokio::select;
 
+use super::{nested_reader, no_wait};
 use crate::{
-    args::Run,
+    args::{Options, Run},
     exit::Failure,
     output::{event::Event, format, holder::HolderInfo, progress::Progress, reporter::Reporter},
     process::signals::Signals,
@@ -23,14 +27,16 @@ use crate::{
 pub(super) async fn acquire(
     run: &Run,
     manager: &LockManager,
+    options: &Options,
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> Result<LockGuard, NotAcquired> {
     let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
+    let request = build_request(run, manager, reporter)?;
     let guard = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
-        guard = acquire_with_wait(run, build_request(run, manager, reporter)?) => guard??,
+        guard = Box::pin(acquire_request(run, &request, manager, options)) => guard?,
         done = progress.run(|holder| blocking_done_mark(run, holder)) => {
             return Err(NotAcquired::MarkedDone(done));
         }
@@ -48,7 +54,9 @@ pub(super) enum NotAcquired {
     Signal(Signal),
     Failure(Failure),
     /// With `--once`: another process is running the command.
-    RunningElsewhere,
+    RunningElsewhere {
+        holder: Option<String>,
+    },
     /// Without `--once`: the key holds a done mark.
     MarkedDone(HolderInfo),
     /// With `--once`: the command has already succeeded, and the done mark expires after `retry_after`.
@@ -111,16 +119,42 @@ fn build_request(
 }
 
 /// A request for a lock or for a semaphore permit.
+#[derive(Clone)]
 enum AcquireRequest {
     Lock(LockRequest),
     Permit(LockAnyRequest),
+}
+
+/// Acquires the lock or permit. Adds what the library does not do: retries of outages for a request that does not wait,
+/// and the precedence of a nested reader.
+async fn acquire_request(
+    run: &Run,
+    request: &AcquireRequest,
+    manager: &LockManager,
+    options: &Options,
+) -> Result<LockGuard, NotAcquired> {
+    let acquire = async || acquire_with_wait(run, request.clone()).await;
+    let ordinary = async {
+        if run.no_wait || run.once.is_some() && run.wait.is_none() {
+            let outage_timeout = options.outage_patience.unwrap_or(DEFAULT_OUTAGE_TIMEOUT);
+            no_wait::retry_outages(outage_timeout, acquire).await
+        } else {
+            acquire().await
+        }
+    };
+    match request {
+        AcquireRequest::Lock(request) if run.shared => {
+            nested_reader::acquire(ordinary, request, &run.key, manager).await
+        }
+        _ => ordinary.await,
+    }
 }
 
 /// Acquires the lock or permit, waiting as `--wait` and `--no-wait` specify.
 async fn acquire_with_wait(
     run: &Run,
     acquire_request: AcquireRequest,
-) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
+) -> Result<LockGuard, NotAcquired> {
     match (acquire_request, run.once, run.wait) {
         (AcquireRequest::Lock(request), Some(done_ttl), _) => {
             return acquire_once(run, request, done_ttl).await;
@@ -132,7 +166,7 @@ async fn acquire_with_wait(
         (AcquireRequest::Permit(request), _, Some(timeout)) => request.wait_timeout(timeout).await,
         (AcquireRequest::Permit(request), ..) => request.await,
     }
-    .map(Ok)
+    .map_err(NotAcquired::from)
 }
 
 /// Acquires the lock unless it is marked as done. If the command is running elsewhere, waits only with `--wait`.
@@ -140,16 +174,17 @@ async fn acquire_once(
     run: &Run,
     request: LockRequest,
     done_ttl: Duration,
-) -> redlatch::Result<Result<LockGuard, NotAcquired>> {
+) -> Result<LockGuard, NotAcquired> {
     let request = match run.wait {
         Some(timeout) => request.wait_timeout(timeout),
         None => request,
     };
-    Ok(match request.acquire_once(done_ttl).await? {
+    match request.acquire_once(done_ttl).await? {
         Once::Ran(guard) => Ok(guard),
         Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
-        _ => Err(NotAcquired::RunningElsewhere),
-    })
+        Once::Running { holder, .. } => Err(NotAcquired::RunningElsewhere { holder }),
+        _ => Err(NotAcquired::RunningElsewhere { holder: None }),
+    }
 }
 
 /// Returns a callback that reports when renewals start to fail, and when they recover.

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     args::{Lead, Options},
+    enclosing::EnclosingLocks,
     exit::{self, Failure},
     output::{event::Event, format, progress::Progress, reporter::Reporter},
     process::{
@@ -43,7 +44,7 @@ pub(super) async fn lead(
     let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
-    let job = Job {
+    let mut job = Job {
         command: &lead.job_args.command,
         grace: ttl / 3,
         max_hold: None,
@@ -72,6 +73,7 @@ pub(super) async fn lead(
         let key = lead.name.clone();
         let term = guard.fencing_token().get();
         reporter.emit(&Event::Elected { key, leader: leader.clone(), term });
+        job.env = vec![EnclosingLocks::from_env().job_variable(&guard)];
         if let Some(code) = run_term(&job, guard, &mut signals, reporter).await {
             return Ok(code);
         }

@@ -8,6 +8,8 @@ mod inspect;
 mod lead;
 mod leader;
 mod list;
+mod nested_reader;
+mod no_wait;
 mod ping;
 mod run;
 mod watch;

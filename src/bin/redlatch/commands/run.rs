@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     args::{Options, Run},
+    enclosing::EnclosingLocks,
     exit::{self, Failure},
     output::{
         event::{Event, reader_refusal},
@@ -44,7 +45,7 @@ pub(super) async fn run(
         Ok(signals) => signals,
         Err(error) => return reporter.os_error(&error),
     };
-    let job = Job {
+    let mut job = Job {
         command: &run.job_args.command,
         grace: run.grace(),
         max_hold: run.max_hold,
@@ -58,8 +59,11 @@ pub(super) async fn run(
         reporter.emit(&Event::failed(job.spawn_error_message(&error) + &usage_tip(&run), code));
         return code;
     }
-    match acquire::acquire(&run, manager, &mut signals, reporter).await {
-        Ok(guard) => run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await,
+    match acquire::acquire(&run, manager, options, &mut signals, reporter).await {
+        Ok(guard) => {
+            job.env = vec![EnclosingLocks::from_env().job_variable(&guard)];
+            run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await
+        }
         Err(NotAcquired::Failure(failure)) => {
             // For a semaphore, the error's key is that of the permit that expires first.
             let key = failure.key().unwrap_or(&run.key);
@@ -70,7 +74,7 @@ pub(super) async fn run(
             }
             report_not_acquired(&run, key, failure.yielded_to(), message, manager, reporter).await
         }
-        Err(NotAcquired::RunningElsewhere) => {
+        Err(NotAcquired::RunningElsewhere { .. }) => {
             let message = format!("{} is running elsewhere", format::printable(&run.key));
             report_not_acquired(&run, &run.key, None, message, manager, reporter).await
         }
@@ -79,11 +83,7 @@ pub(super) async fn run(
             reporter.emit(&Event::NotAcquired { key: run.key, holding: holder, message });
             run.conflict_exit_code
         }
-        Err(NotAcquired::Done { retry_after }) => {
-            let forgotten_in_ms = retry_after.map(format::millis);
-            reporter.emit(&Event::Done { key: run.key, forgotten_in_ms });
-            0
-        }
+        Err(NotAcquired::Done { retry_after }) => report_done(&run, retry_after, reporter),
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
             exit::record_signal(signal)
@@ -279,4 +279,28 @@ fn already_done_message(key: &str, holder: &HolderInfo) -> String {
     let name = format::printable(key);
     let success = holder.success_message();
     format!("{name} {success}; to run it again: redlatch break {}", format::shell_quote(key))
+}
+
+/// Reports that `--once` skipped the command because of a done mark with `remaining` time. Returns the exit code.
+fn report_done(run: &Run, remaining: Option<Duration>, reporter: &Reporter) -> u8 {
+    let forgotten_in_ms = remaining.map(format::millis);
+    reporter.emit(&Event::Done { key: run.key.clone(), forgotten_in_ms });
+    if let Some(message) = late_skip_warning(run, remaining) {
+        reporter.emit(&Event::Warning { message });
+    }
+    0
+}
+
+/// A warning if the done mark has less than a tenth of the `--once` time left. That time is then probably as long as the
+/// interval of the schedule, so that every second run is skipped.
+fn late_skip_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
+    let (done_ttl, remaining) = (run.once?, remaining?);
+    (remaining < done_ttl / 10).then(|| {
+        format!(
+            "skipped {}, whose done mark expires in only {}: if this run was due, set --once to less than the interval \
+             between runs, such as half of it",
+            format::printable(&run.key),
+            format::short_duration(remaining),
+        )
+    })
 }

@@ -94,7 +94,7 @@ pub(crate) enum Event {
     NotDone { key: String, signal: i32 },
     /// The lock was lost before the command ended.
     Unprotected { key: String },
-    /// A setting is probably wrong, or the watchdog could not be started.
+    /// A setting is probably wrong, a wait may deadlock, or the watchdog could not be started.
     Warning { message: String },
     /// The library logged an event about one node, such as that it is unreachable.
     Node { node: String, message: String },

@@ -20,6 +20,7 @@ use super::{
     holder::HolderInfo,
     reporter::Reporter,
 };
+use crate::enclosing::EnclosingLocks;
 
 /// Waits shorter than this are not reported.
 const INITIAL_DELAY: Duration = Duration::from_millis(300);
@@ -48,6 +49,7 @@ pub(crate) struct Progress<'a> {
     is_reader: bool,
     /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
+    enclosing: EnclosingLocks,
 }
 
 /// The holder found by the last poll.
@@ -59,6 +61,8 @@ struct Blocker {
     reader_refusal: Option<&'static str>,
     /// `None` if the key has no expiry.
     expires_at: Option<Instant>,
+    /// Whether this process has to wait for the lock of an enclosing process.
+    is_enclosing: bool,
 }
 
 /// Tracks an outage, so that its start and its end are each reported once.
@@ -70,12 +74,15 @@ struct Outage {
 }
 
 impl<'a> Progress<'a> {
-    pub(crate) const fn new(
-        manager: &'a LockManager,
-        keys: Vec<String>,
-        reporter: &'a Reporter,
-    ) -> Self {
-        Self { manager, keys, reporter, is_reader: false, has_reported: AtomicBool::new(false) }
+    pub(crate) fn new(manager: &'a LockManager, keys: Vec<String>, reporter: &'a Reporter) -> Self {
+        Self {
+            manager,
+            keys,
+            reporter,
+            is_reader: false,
+            has_reported: AtomicBool::new(false),
+            enclosing: EnclosingLocks::from_env(),
+        }
     }
 
     /// Sets whether this process waits for a shared lock, in which case other readers are not what it waits for.
@@ -94,13 +101,23 @@ impl<'a> Progress<'a> {
         let started_at = Instant::now();
         let mut last_report: Option<(String, Instant)> = None;
         let mut outage = Outage::default();
+        let mut has_warned = false;
         sleep(INITIAL_DELAY).await;
         loop {
-            let current = self.first_to_expire().await;
+            let blockers = self.blockers().await;
             // An acquire yields once between winning the lock and returning, so the holder may be this process. Yield
             // too, so that the caller gets the guard and drops this future.
             yield_now().await;
             let polled_at = Instant::now();
+            if !has_warned
+                && let Some(blocker) = blockers.iter().find(|blocker| blocker.is_enclosing)
+            {
+                has_warned = true;
+                self.reporter.emit(&blocker.deadlock_warning());
+            }
+            let current = blockers
+                .into_iter()
+                .min_by_key(|blocker| (blocker.expires_at.is_none(), blocker.expires_at));
             if let Some(reason) = current.as_ref().and_then(|current| stop_reason(&current.holder))
             {
                 return reason;
@@ -129,22 +146,22 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// The held key that expires first. Errors are ignored here, because the acquire itself reports them.
-    async fn first_to_expire(&self) -> Option<Blocker> {
+    /// The keys that are held. Errors are ignored here, because the acquire itself reports them.
+    async fn blockers(&self) -> Vec<Blocker> {
         let inspect = async |key: &String| {
             let status = self.manager.inspect(key).await.ok()?;
             let holder = HolderInfo::from_status(&status)?;
             let remaining = holder.expires_in_ms.map(Duration::from_millis);
+            let may_join = self.is_reader && holder.is_shared();
             Some(Blocker {
                 key: key.clone(),
                 expires_at: remaining.map(|remaining| Instant::now() + remaining),
-                reader_refusal: (self.is_reader && holder.is_shared())
-                    .then(|| reader_refusal(&status)),
+                reader_refusal: may_join.then(|| reader_refusal(&status)),
+                is_enclosing: !may_join && self.enclosing.has_holder(&status),
                 holder,
             })
         };
-        let held = join_all(self.keys.iter().map(inspect)).await.into_iter().flatten();
-        held.min_by_key(|blocker| (blocker.expires_at.is_none(), blocker.expires_at))
+        join_all(self.keys.iter().map(inspect)).await.into_iter().flatten().collect()
     }
 }
 
@@ -155,6 +172,14 @@ impl Drop for Progress<'_> {
 }
 
 impl Blocker {
+    fn deadlock_warning(&self) -> Event {
+        let key = format::printable(&self.key);
+        let message = format!(
+            "{key} is held by an enclosing redlatch, which keeps it until its command ends: this wait may never end"
+        );
+        Event::Warning { message }
+    }
+
     fn event(&self) -> Event {
         let remaining =
             self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
