@@ -48,8 +48,8 @@ pub(crate) struct Run {
 
     /// Share the lock with other readers; a run without this option is a writer, and holds the lock alone
     ///
-    /// Each reader has its own TTL. A waiting writer keeps new readers out, also with --no-wait. So a command that
-    /// takes the same shared lock again can deadlock. A reader's fencing token is above those of earlier writers and
+    /// Each reader has its own TTL. A waiting writer keeps new readers out, also with --no-wait. Only a reader inside the
+    /// command of another reader goes first. A reader's fencing token is above those of earlier writers and
     /// below those of later ones, but is neither unique nor ordered among readers.
     #[arg(long, short, conflicts_with_all = ["permits", "once", "min_hold"])]
     pub(crate) shared: bool,
@@ -74,7 +74,7 @@ pub(crate) struct Run {
     #[arg(long, short, visible_alias = "timeout", value_name = "TIME", value_parser = time::parse)]
     pub(crate) wait: Option<Duration>,
 
-    /// Do not wait: exit with 75 if the lock is held
+    /// Do not wait for a holder: exit with 75 if the lock is held. An outage is still retried: see --outage-patience
     #[arg(long, short, visible_alias = "nonblock", aliases = ["nb", "nonblocking"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
@@ -111,7 +111,8 @@ pub(crate) struct Run {
     /// TERM or INT, even if it exits with 0.
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
-    /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. If a
+    /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. redlatch
+    /// warns if it skips a run with less than a tenth of the time left. If a
     /// host crashes just after the command succeeds, the command can run twice.
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
     pub(crate) once: Option<Duration>,
@@ -209,6 +210,8 @@ impl Run {
 /// When the command exits, redlatch resigns and exits with the command's code, so run it under a supervisor such as
 /// systemd. On TERM or INT, redlatch terminates the command, resigns and exits. The command gets its term in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each leader.
+///
+/// A standby ignores USR1 and USR2, and HUP unless it has a terminal.
 #[derive(Args, Debug)]
 #[command(after_long_help = exit::help())]
 pub(crate) struct Lead {
