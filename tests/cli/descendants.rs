@@ -157,6 +157,16 @@ async fn child_in_new_session_is_stopped_after_forwarded_signal_ends_its_parent(
 }
 
 #[tokio::test]
+async fn crash_of_main_process_stops_its_child_in_new_session_but_no_daemon() {
+    let servers = [Server::start()];
+    // The periodic scan has no visible effect, so each `sleep` lasts longer than its maximum interval.
+    let script = "setsid sh step job & (setsid sh step others & sleep 7); sleep 7; kill -KILL $$";
+    let (running, workdir) = start(&servers, "", RUN, script).await;
+    running.finish().await.assert_code(137);
+    assert_eq!((alive(&workdir, "job"), alive(&workdir, "others")), (0, 1));
+}
+
+#[tokio::test]
 async fn watchdog_kills_child_in_new_session_whose_parent_was_terminated() {
     for is_replaced in [false, true] {
         let servers = [Server::start()];

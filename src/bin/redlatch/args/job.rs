@@ -33,7 +33,7 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 ///
 /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
 /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
-/// except daemons that have detached from their parents. After a normal exit, only the processes left in its process group
+/// except daemons that have their own session and whose parent has exited (setsid -f). After a normal exit, only the processes left in its process group
 /// are terminated before the lock is released.
 ///
 /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
@@ -75,6 +75,9 @@ pub(crate) struct Run {
     pub(crate) wait: Option<Duration>,
 
     /// Do not wait for a holder: exit with 75 if the lock is held. An outage is still retried: see --outage-patience
+    ///
+    /// After an outage, a held lock is retried for about a second too, so a job that takes less than that can run on two
+    /// hosts in turn. --min-hold prevents that.
     #[arg(long, short, visible_alias = "nonblock", aliases = ["nb", "nonblocking"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 

@@ -11,10 +11,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use redlatch::{LockManager, LockStatus, LockTicket, Node};
+use redlatch::{LockManager, LockStatus, LockTicket, Node, internals::is_outage};
 use serde::Serialize;
 
-use super::inspect::{LockReport, held_permits};
+use super::inspect::{LockReport, held_permits, try_held_permits};
 use crate::{
     args::Options,
     exit::{self, Failure},
@@ -87,7 +87,11 @@ impl Request<'_> {
         if status.is_held() {
             return Ok(self.print(&self.break_if_held_by(key, &status, name).await?));
         }
-        let permits = held_permits(key, self.manager).await;
+        let permits = match try_held_permits(key, self.manager).await {
+            Err(error) if is_outage(&error) => return Err(error.into()),
+            // Any other error means that this user cannot lock a semaphore of that name either.
+            permits => permits.unwrap_or_default(),
+        };
         let mut code = None;
         for (key, status) in permits.iter().filter(|(_, status)| status.holder() == Some(name)) {
             code = code.max(Some(self.print(&self.break_if_held_by(key, status, name).await?)));

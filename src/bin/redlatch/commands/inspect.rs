@@ -214,10 +214,18 @@ impl Display for VoteReport {
 
 /// The held permits of the semaphore `name`, in numeric order. Returns an empty list on error.
 pub(super) async fn held_permits(name: &str, manager: &LockManager) -> Vec<(String, LockStatus)> {
+    try_held_permits(name, manager).await.unwrap_or_default()
+}
+
+/// Like [`held_permits`], but returns the error.
+pub(super) async fn try_held_permits(
+    name: &str,
+    manager: &LockManager,
+) -> redlatch::Result<Vec<(String, LockStatus)>> {
     // The semaphore's size is not stored in Redis, and any of its permits may be held, so inspect the maximum number.
-    let permits = manager.semaphore(name, MAX_PERMITS).inspect().await.unwrap_or_default();
+    let permits = manager.semaphore(name, MAX_PERMITS).inspect().await?;
     let mut permits: Vec<_> = permits.into_iter().collect();
     // `api#9` comes before `api#10`.
     permits.sort_by(|(a, _), (b, _)| a.len().cmp(&b.len()).then_with(|| a.cmp(b)));
-    permits
+    Ok(permits)
 }

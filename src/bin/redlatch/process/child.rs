@@ -12,14 +12,15 @@ use rustix::{
     },
 };
 use tokio::{
+    select,
     signal::unix::{self, SignalKind},
     sync::RwLock,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
     Job,
-    descendants::{Descendants, Scan},
+    descendants::{Descendants, ProcessId, Scan},
     program::is_text,
     tag::Tag,
     watchdog::Watchdog,
@@ -40,6 +41,12 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// host a single scan of `/proc` can take longer, and miss the processes that the job forks meanwhile.
 const MIN_KILL_ROUNDS: u32 = 20;
 
+/// The bounds of the interval between periodic scans of `/proc`.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Within those bounds, the interval is this many times the duration of a scan, which grows with the host's processes.
+const SCAN_INTERVAL_FACTOR: u32 = 500;
+
 /// The job's main process and its descendants.
 #[derive(Debug)]
 pub(super) struct Child {
@@ -48,6 +55,10 @@ pub(super) struct Child {
     /// Fires when any child process stops or exits.
     sigchld: unix::Signal,
     descendants: Descendants,
+    /// The members in other sessions at the last periodic scan. If the main process crashes, its children have been
+    /// reparented before redlatch is notified, and cannot be distinguished from daemons otherwise.
+    recent_members: Vec<ProcessId>,
+    next_scan_at: Instant,
     watchdog: Watchdog,
 }
 
@@ -106,7 +117,8 @@ impl Child {
         let group = Pid::from_child(&child);
         watchdog.watch(group);
         let descendants = Descendants::new(getpid(), Some(group), tag);
-        Ok(Self { group, sigchld, descendants, watchdog })
+        let next_scan_at = Instant::now() + MIN_SCAN_INTERVAL;
+        Ok(Self { group, sigchld, descendants, recent_members: Vec::new(), next_scan_at, watchdog })
     }
 
     /// Stops the watchdog, so that any remaining processes of the job can outlive redlatch.
@@ -122,11 +134,26 @@ impl Child {
     pub(super) async fn next_change(&mut self) -> StateChange {
         loop {
             if let Some(change) = self.reap() {
+                if !matches!(change, StateChange::Stopped { .. }) {
+                    self.recent_members.drain(..).for_each(|id| self.descendants.add_member(id));
+                }
                 return change;
             }
             self.watchdog.restart_if_dead(self.group);
-            self.sigchld.recv().await;
+            select! {
+                biased;
+                _ = self.sigchld.recv() => {}
+                () = sleep_until(self.next_scan_at) => self.update_recent_members(),
+            }
         }
+    }
+
+    fn update_recent_members(&mut self) {
+        let started = Instant::now();
+        // Scan with a copy, so that a process that detaches later is not remembered as a member.
+        self.recent_members = self.descendants.clone().scan().members_in_other_sessions().collect();
+        let interval = started.elapsed() * SCAN_INTERVAL_FACTOR;
+        self.next_scan_at = Instant::now() + interval.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
     }
 
     /// Reaps all exited children, so that the group contains only live processes and adopted orphans do not pile up as

@@ -28,7 +28,7 @@ use rustix::{
 use super::tag::Tag;
 
 /// Tracks the members of one job across scans of `/proc`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Descendants {
     /// The redlatch process that started the job. That process is never a member, although it has the tag while
     /// spawning the job.
@@ -113,7 +113,7 @@ impl Descendants {
         }
     }
 
-    /// Adds a member that another process has found.
+    /// Adds a member that another scan has found.
     pub(super) fn add_member(&mut self, member: ProcessId) {
         self.known_members.insert(member);
     }

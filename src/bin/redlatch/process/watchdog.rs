@@ -12,7 +12,7 @@ use std::{
     io::{self, Write, stdin},
     mem,
     os::unix::process::CommandExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
     time::Duration,
@@ -167,10 +167,9 @@ pub(crate) fn parse_arguments() -> Option<(Pid, Tag)> {
 /// TERM, because nothing renews the lock any more, and its remaining validity is unknown.
 pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let _renamed = fs::write("/proc/self/comm", NAME);
-    let input = io::read_to_string(stdin()).unwrap_or_default();
-    let group = input.lines().find_map(|line| parse_pid(line.strip_prefix("group ")?));
+    let (group, members) = read_input();
     let mut job = Descendants::new(supervisor, group.filter(|group| !group.is_init()), tag);
-    input.lines().filter_map(parse_member).for_each(|member| job.add_member(member));
+    members.into_iter().for_each(|member| job.add_member(member));
     let mut empty_scans = 0;
     for _ in 0..MAX_KILL_ROUNDS {
         let scan = job.scan();
@@ -181,6 +180,22 @@ pub(crate) fn run(supervisor: Pid, tag: Tag) {
         }
         thread::sleep(KILL_ROUND_DELAY);
     }
+}
+
+/// Reads the job's group and members from the pipe, until redlatch exits.
+fn read_input() -> (Option<Pid>, Vec<ProcessId>) {
+    let mut group = None;
+    let mut members: Vec<ProcessId> = Vec::new();
+    for line in stdin().lines().map_while(Result::ok) {
+        group = group.or_else(|| parse_pid(line.strip_prefix("group ")?));
+        // A service may start workers and get signals for months, so drop the exited ones before the list grows.
+        if members.len() == members.capacity() {
+            members.retain(|member| Path::new(&format!("/proc/{}", member.pid)).exists());
+            members.reserve(members.len());
+        }
+        members.extend(parse_member(&line));
+    }
+    (group, members)
 }
 
 fn parse_member(line: &str) -> Option<ProcessId> {
