@@ -5,10 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-
 use crate::{
     error::NodeError,
+    rt::clock::LeaseInstant,
     types::{
         attempt_id::AttemptId,
         key::Key,
@@ -38,7 +37,7 @@ pub(crate) struct Request {
     pub(crate) command: Command,
     pub(crate) round: u32,
     /// Read before the first byte is sent. The node starts the TTL later, so our deadline precedes the key's expiry.
-    pub(crate) sent_at: Instant,
+    pub(crate) sent_at: LeaseInstant,
 }
 
 /// The result of sending a command to a node.

@@ -18,11 +18,12 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::{Claim, ClaimState, node_state::NodeState};
 use crate::{
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::PerNode,
 };
 
@@ -44,7 +45,7 @@ impl Claim {
 
     /// The TTL for the commands that heal the lock at `now`. It lasts as long as the lock's longest vote, so healing
     /// never gives a lock more time than an acquire or extend has requested.
-    pub(crate) fn heal_ttl(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn heal_ttl(&self, now: LeaseInstant) -> Option<Duration> {
         let state = lock(&self.state);
         let votes = state.node_states.iter().filter_map(|node_state| node_state.vote.valid_until);
         self.drift.longest_ttl_within(votes.max()?.checked_duration_since(now)?)
@@ -106,7 +107,7 @@ impl ClaimState {
     }
 
     /// Whether the lock is held, and neither lost nor withdrawn.
-    fn is_active(&mut self, now: Instant) -> bool {
+    fn is_active(&mut self, now: LeaseInstant) -> bool {
         self.release.is_none() && self.deadline(now).is_ok()
     }
 }

@@ -6,14 +6,16 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
 use tracing::Span;
 
 use super::{Claim, Wakeups};
 use crate::{
     error::LossReason,
     metrics::{self, Label},
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::{
         token::{FencingToken, Mark},
         validity::ClockDrift,
@@ -33,7 +35,7 @@ pub(super) struct Lease {
     ttl: Duration,
     /// The TTL with which the lock was acquired or adopted.
     initial_ttl: Duration,
-    pub(super) acquired_at: Instant,
+    pub(super) acquired_at: LeaseInstant,
     /// Minimum time for which the key stays, counted from `acquired_at`, even if the lock is released earlier.
     min_hold: Duration,
     /// If set, the release marks the key as done for this long.
@@ -41,7 +43,7 @@ pub(super) struct Lease {
     /// Whether `max_hold` has ended automatic renewal, which is permanent.
     pub(super) has_reached_max_hold: bool,
     /// The deadline: the last instant at which a majority of the nodes has a valid vote.
-    pub(super) valid_until: Instant,
+    pub(super) valid_until: LeaseInstant,
     /// Set once the lock is lost.
     pub(super) loss_reason: Option<LossReason>,
     /// Whether the claim was withdrawn before the lock was lost.
@@ -123,23 +125,26 @@ impl Claim {
     }
 
     /// The deadline, to be compared with [`clock::now`] rather than tokio's clock. `None` if the lock was never held.
-    pub(crate) fn valid_until(&self) -> Option<Instant> {
+    pub(crate) fn valid_until(&self) -> Option<LeaseInstant> {
         self.with_lease(|lease| lease.valid_until)
     }
 
     /// Returns the deadline, or why the lock is not valid.
-    pub(crate) fn check_valid(&self) -> Result<Instant, LossReason> {
+    pub(crate) fn check_valid(&self) -> Result<LeaseInstant, LossReason> {
         lock(&self.state).deadline(clock::now())
     }
 
     /// Like `check_valid`, but lets many claims share one clock reading. Returns `None` if the claim is withdrawn.
-    pub(crate) fn check_active(&self, now: Instant) -> Option<Result<Instant, LossReason>> {
+    pub(crate) fn check_active(
+        &self,
+        now: LeaseInstant,
+    ) -> Option<Result<LeaseInstant, LossReason>> {
         let mut state = lock(&self.state);
         if state.release.is_some() { None } else { Some(state.deadline(now)) }
     }
 
     /// Like `check_valid`, but returns [`LossReason::Released`] if the guard gave the lock up while it was valid.
-    pub(crate) fn check_owned(&self) -> Result<Instant, LossReason> {
+    pub(crate) fn check_owned(&self) -> Result<LeaseInstant, LossReason> {
         let mut state = lock(&self.state);
         if state.lease.as_ref().is_some_and(|lease| lease.was_withdrawn_before_loss) {
             return Err(LossReason::Released);
@@ -210,7 +215,7 @@ impl Claim {
     }
 
     /// Resets the instant from which `min_hold` and `max_hold` are counted.
-    pub(crate) fn set_acquired_at(&self, now: Instant) {
+    pub(crate) fn set_acquired_at(&self, now: LeaseInstant) {
         if let Some(lease) = &mut lock(&self.state).lease {
             lease.acquired_at = now;
         }
@@ -234,8 +239,8 @@ impl Lease {
         label: Label,
         token: u64,
         ttl: Duration,
-        acquired_at: Instant,
-        valid_until: Instant,
+        acquired_at: LeaseInstant,
+        valid_until: LeaseInstant,
     ) -> Self {
         metrics::record_held(label);
         Self {
@@ -256,7 +261,7 @@ impl Lease {
     }
 
     /// Returns why the lock is lost at `now`, if it is. A lost lock never becomes valid again.
-    pub(super) fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
+    pub(super) fn check_lost(&mut self, now: LeaseInstant) -> Option<LossReason> {
         if self.loss_reason.is_none() && now >= self.valid_until {
             self.mark_lost(LossReason::Expired);
         }
@@ -274,7 +279,11 @@ impl Lease {
 
     /// Returns how long the release should leave the key in place, as a deadline, and with which mark. `None` means
     /// that the key is deleted. A lost lock is never marked as done, because its work may not have been exclusive.
-    pub(super) fn keep_until(&self, is_valid: bool, now: Instant) -> Option<(Instant, Mark)> {
+    pub(super) fn keep_until(
+        &self,
+        is_valid: bool,
+        now: LeaseInstant,
+    ) -> Option<(LeaseInstant, Mark)> {
         let done_for = self.done_for.filter(|_| is_valid && now < self.valid_until);
         let done = done_for
             .and_then(|duration| now.checked_add(duration))
@@ -290,13 +299,13 @@ impl Lease {
 
     /// When the final warning about failing renewals is due: shortly before the deadline, while the holder can still
     /// react.
-    pub(super) fn final_warning_at(&self) -> Instant {
+    pub(super) fn final_warning_at(&self) -> LeaseInstant {
         let margin = self.renewal_ttl() / FINAL_WARNING_DIVISOR;
         self.valid_until.checked_sub(margin).unwrap_or(self.valid_until)
     }
 
     /// Returns the reason for the loss, to be reported to `on_renewal` and the log. Later calls return `None`.
-    fn take_loss_event(&mut self, now: Instant) -> Option<LossReason> {
+    fn take_loss_event(&mut self, now: LeaseInstant) -> Option<LossReason> {
         let reason = self.check_lost(now)?;
         if self.loss_emitted {
             return None;
@@ -321,7 +330,7 @@ impl Lease {
     /// has been reached, or if this is the last extension and it would not move the deadline.
     pub(super) fn capped_extension(
         &self,
-        now: Instant,
+        now: LeaseInstant,
         max_hold: Duration,
         drift: ClockDrift,
     ) -> Option<Extension> {
@@ -345,8 +354,8 @@ mod tests {
     }
 
     /// A lease with a TTL of ten seconds, and its acquisition time.
-    fn lease() -> (Lease, Instant) {
-        let now = Instant::now();
+    fn lease() -> (Lease, LeaseInstant) {
+        let now = clock::now();
         (Lease::new(None, 7, 10 * SECOND, now, drift().deadline(now, 10 * SECOND)), now)
     }
 

@@ -72,7 +72,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::Notify, time::Instant};
+use tokio::sync::Notify;
 use tracing::Span;
 
 use self::{
@@ -89,7 +89,10 @@ use self::{
 use crate::{
     error::{LossReason, NodeError, Result},
     metrics::Label,
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::{
         PerNode, SmallList,
         validity::{ClockDrift, majority_size, quorum_deadline},
@@ -129,7 +132,7 @@ pub(crate) struct ClaimState {
     /// Set while renewals are failing. Boxed because that is rare.
     renewal_failures: Option<Box<RenewalFailures>>,
     /// Upper bound on when the key expires on any node.
-    max_expiry: Instant,
+    max_expiry: LeaseInstant,
     /// Set once the claim is withdrawn. Boxed to keep long-held claims small, since there may be thousands.
     release: Option<Box<Release>>,
     /// Whether the attempt failed, as opposed to being cancelled by its caller.
@@ -241,7 +244,7 @@ impl Claim {
     }
 
     /// Records that a command sent at `now` may set the key's TTL to `ttl`, by moving `max_expiry` forward if needed.
-    pub(crate) fn raise_max_expiry(&self, now: Instant, ttl: Duration) {
+    pub(crate) fn raise_max_expiry(&self, now: LeaseInstant, ttl: Duration) {
         // The server's clock may run slow, so add the drift allowance.
         let drift_allowance = ttl.saturating_sub(self.drift.usable_ttl(ttl));
         let mut state = lock(&self.state);
@@ -479,7 +482,7 @@ impl Claim {
     }
 
     /// Upper bound on when the key expires on any node.
-    pub(crate) fn max_expiry(&self) -> Instant {
+    pub(crate) fn max_expiry(&self) -> LeaseInstant {
         lock(&self.state).max_expiry
     }
 
@@ -498,12 +501,12 @@ impl ClaimState {
     }
 
     /// Returns why the lock is lost at `now`, if it is. A lost lock never becomes valid again.
-    fn check_lost(&mut self, now: Instant) -> Option<LossReason> {
+    fn check_lost(&mut self, now: LeaseInstant) -> Option<LossReason> {
         self.lease.as_mut()?.check_lost(now)
     }
 
     /// Returns the deadline, or why the lock is not valid at `now`.
-    fn deadline(&mut self, now: Instant) -> Result<Instant, LossReason> {
+    fn deadline(&mut self, now: LeaseInstant) -> Result<LeaseInstant, LossReason> {
         let lease = self.lease.as_mut().ok_or(LossReason::Expired)?;
         lease.check_lost(now).map_or(Ok(lease.valid_until), Err)
     }
@@ -531,7 +534,7 @@ impl ClaimState {
     }
 
     /// The last instant at which a majority has a valid vote, or `None` if fewer than a majority have a vote.
-    fn quorum_deadline(&self) -> Option<Instant> {
+    fn quorum_deadline(&self) -> Option<LeaseInstant> {
         quorum_deadline(
             self.majority_size,
             self.node_states.iter().filter_map(|node_state| node_state.vote.valid_until),

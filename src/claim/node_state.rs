@@ -5,15 +5,13 @@
 //! *round* sends one command to one or more nodes, and a *vote* is one node's grant. A *touch* is a command that
 //! extends the key or raises its fencing counter. A *heal* is a touch that also recreates a missing key.
 
-use tokio::time::Instant;
-
 use super::{
     command::{Command, ConnectionId, Outcome, Response, TouchMode},
     fencing::CounterStatus,
     options::Origin,
     tally::NodeRefusal,
 };
-use crate::error::NodeError;
+use crate::{error::NodeError, rt::clock::LeaseInstant};
 
 /// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
@@ -224,7 +222,7 @@ impl NodeState {
     }
 
     /// Records that the node has our key until at least `valid_until`, with `token` as its fencing counter.
-    pub(super) fn record_grant(&mut self, token: u64, valid_until: Instant) {
+    pub(super) fn record_grant(&mut self, token: u64, valid_until: LeaseInstant) {
         self.vote.record_grant(token, valid_until);
         self.refusal = None;
     }
@@ -288,7 +286,7 @@ impl NodeState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Vote {
     /// The instant at which the node's grant stops being valid. `None` if the node currently has no vote.
-    pub(super) valid_until: Option<Instant>,
+    pub(super) valid_until: Option<LeaseInstant>,
     /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
     /// Set if the node's last reply was that the key is not ours.
@@ -318,7 +316,7 @@ enum RefusalKind {
 
 impl Vote {
     /// Records that the key is ours until `valid_until`, with counter `token`. Never shortens an existing vote.
-    fn record_grant(&mut self, token: u64, valid_until: Instant) {
+    fn record_grant(&mut self, token: u64, valid_until: LeaseInstant) {
         self.token = Some(token);
         self.refusal_kind = None;
         self.valid_until = self.valid_until.max(Some(valid_until));
@@ -385,7 +383,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::claim::command::Conflict;
+    use crate::{claim::command::Conflict, rt::clock};
 
     fn taken() -> Response {
         let (holder, name) = ("another".to_owned(), None);
@@ -424,7 +422,7 @@ mod tests {
 
     #[test]
     fn refusal_clears_vote_until_next_grant() {
-        let (mut vote, now) = (Vote::default(), Instant::now());
+        let (mut vote, now) = (Vote::default(), clock::now());
         vote.record_grant(7, now);
         vote.record_refusal(&Response::Gone);
         assert!(vote.is_refusal() && vote.valid_until.is_none() && vote.token.is_none());
@@ -434,7 +432,7 @@ mod tests {
 
     #[test]
     fn grant_with_earlier_deadline_does_not_shorten_vote() {
-        let (mut vote, now) = (Vote::default(), Instant::now());
+        let (mut vote, now) = (Vote::default(), clock::now());
         let later = now + Duration::from_secs(1);
         vote.record_grant(7, later);
         vote.record_grant(7, now);

@@ -4,9 +4,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-
-use crate::{metrics::Label, rt::random, types::event::RenewalEvent};
+use crate::{metrics::Label, rt::clock::LeaseInstant, rt::random, types::event::RenewalEvent};
 
 #[derive(Debug)]
 pub(crate) struct ClaimOptions {
@@ -46,7 +44,7 @@ pub(crate) struct RenewalConfig {
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_event: Option<RenewalCallback>,
     /// The latest time for the first renewal. Used so that the locks of a `LockSet` are renewed together.
-    pub(crate) first_due: Option<Instant>,
+    pub(crate) first_due: Option<LeaseInstant>,
     /// A random number in `[0, 1)`. It shortens the interval by up to a tenth, to spread out the renewals of locks that
     /// were acquired together.
     jitter: f64,
@@ -70,10 +68,10 @@ impl RenewalConfig {
     /// When the next renewal is due, for a lock last extended at `extended_at`. `validity` is `ttl` minus drift.
     pub(super) fn next_due(
         &self,
-        extended_at: Instant,
+        extended_at: LeaseInstant,
         ttl: Duration,
         validity: Duration,
-    ) -> Instant {
+    ) -> LeaseInstant {
         let next_due = extended_at + self.interval(ttl, validity);
         self.first_due
             .filter(|first_due| extended_at < *first_due)
@@ -114,6 +112,7 @@ impl fmt::Debug for RenewalConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rt::clock;
 
     #[test]
     fn jitter_shortens_interval_by_at_most_one_tenth() {
@@ -149,7 +148,7 @@ mod tests {
 
     #[test]
     fn first_due_caps_only_first_renewal() {
-        let (started, secs) = (Instant::now(), Duration::from_secs);
+        let (started, secs) = (clock::now(), Duration::from_secs);
         let renewal = RenewalConfig {
             jitter: 0.0,
             first_due: Some(started + secs(8)),

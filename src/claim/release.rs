@@ -14,7 +14,6 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
 use tracing::Span;
 
 use super::{
@@ -26,7 +25,10 @@ use super::{
 use crate::{
     error::{Error, LossReason, Result},
     metrics,
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     targets,
     types::{PerNode, token::Mark},
 };
@@ -35,7 +37,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Release {
     /// When the claim was withdrawn.
-    started_at: Instant,
+    started_at: LeaseInstant,
     /// The number of release rounds so far.
     tries: u32,
     /// The latest release round.
@@ -45,7 +47,7 @@ pub(super) struct Release {
     /// The lock's fencing token, if it was ever held.
     token: Option<u64>,
     /// If set, the release leaves the key in place until this time, under this mark.
-    marked_until: Option<(Instant, Mark)>,
+    marked_until: Option<(LeaseInstant, Mark)>,
     /// Whether a majority has replied, or all nodes that need the release if those are fewer.
     is_confirmed: bool,
     /// Whether the warning that the release is unconfirmed has been logged.
@@ -156,7 +158,7 @@ impl Claim {
 
     /// Whether the claim needs no further cleanup, even if one of its commands is still in flight: its release has
     /// ended, or every TTL that it may have set has passed.
-    pub(crate) fn is_finished(&self, now: Instant) -> bool {
+    pub(crate) fn is_finished(&self, now: LeaseInstant) -> bool {
         let state = lock(&self.state);
         state.is_finished || now >= state.max_expiry
     }
@@ -291,7 +293,7 @@ impl Claim {
     }
 
     /// The number of release rounds so far, and the time of the withdrawal.
-    pub(crate) fn release_tries_and_start(&self) -> (u32, Instant) {
+    pub(crate) fn release_tries_and_start(&self) -> (u32, LeaseInstant) {
         let state = lock(&self.state);
         state
             .release
@@ -347,7 +349,7 @@ pub(crate) fn hashed_release_id(identity: &Identity) -> u64 {
 }
 
 impl ClaimState {
-    fn marked_until(&self) -> Option<(Instant, Mark)> {
+    fn marked_until(&self) -> Option<(LeaseInstant, Mark)> {
         self.release.as_ref()?.marked_until
     }
 

@@ -6,8 +6,6 @@
 
 use std::{collections::BTreeSet, error::Error as _, time::Duration};
 
-use tokio::time::Instant;
-
 use super::{
     Claim,
     command::{Command, TouchMode},
@@ -18,7 +16,10 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::backoff::Backoff,
 };
 
@@ -35,7 +36,11 @@ impl Claim {
     }
 
     /// When the next renewal is due under `renewal`.
-    pub(crate) fn renewal_due_at(&self, renewal: &RenewalConfig, now: Instant) -> Option<Instant> {
+    pub(crate) fn renewal_due_at(
+        &self,
+        renewal: &RenewalConfig,
+        now: LeaseInstant,
+    ) -> Option<LeaseInstant> {
         let (ttl, valid_until) =
             self.with_lease(|lease| (lease.renewal_ttl(), lease.valid_until))?;
         let validity = self.drift.usable_ttl(ttl);
@@ -45,7 +50,7 @@ impl Claim {
     }
 
     /// The extension for a renewal at `now`, or `None` if `max_hold` allows no further extension.
-    pub(crate) fn next_extension(&self, now: Instant) -> Option<Extension> {
+    pub(crate) fn next_extension(&self, now: LeaseInstant) -> Option<Extension> {
         let Some(max_hold) = self.renewal().and_then(|renewal| renewal.max_hold) else {
             return Some(Extension { ttl: self.renewal_ttl(), is_last: false });
         };
@@ -93,7 +98,7 @@ impl Claim {
     }
 
     /// When the final warning about failing renewals is due.
-    pub(crate) fn final_warning_at(&self) -> Option<Instant> {
+    pub(crate) fn final_warning_at(&self) -> Option<LeaseInstant> {
         self.with_lease(Lease::final_warning_at)
     }
 
@@ -118,14 +123,14 @@ pub(super) struct RenewalFailures {
     /// The distinct causes so far, as `node: message`.
     causes: BTreeSet<String>,
     /// The earliest time at which a known cause is reported again.
-    next_report_at: Instant,
+    next_report_at: LeaseInstant,
     /// How many failures have been reported. Determines the back-off delay.
     report_count: u32,
     final_warning_sent: bool,
 }
 
 impl RenewalFailures {
-    fn new(first: RoundSummary, now: Instant) -> Self {
+    fn new(first: RoundSummary, now: LeaseInstant) -> Self {
         let causes = BTreeSet::new();
         Self {
             last_summary: first,
@@ -141,7 +146,7 @@ impl RenewalFailures {
     }
 
     /// Records a failure. Returns whether to report it: a new cause at once, a known one with back-off.
-    fn record(&mut self, failure: RoundSummary, now: Instant, is_near_expiry: bool) -> bool {
+    fn record(&mut self, failure: RoundSummary, now: LeaseInstant, is_near_expiry: bool) -> bool {
         let known_count = self.causes.len();
         if known_count < MAX_CAUSES {
             self.causes.extend(failure.errors.iter().map(describe_cause));
@@ -158,7 +163,7 @@ impl RenewalFailures {
 
     /// Whether to report a known cause again: at doubling intervals, and once shortly before expiry. Records that the
     /// final warning has been given if `is_near_expiry`.
-    fn should_repeat_report(&mut self, now: Instant, is_near_expiry: bool) -> bool {
+    fn should_repeat_report(&mut self, now: LeaseInstant, is_near_expiry: bool) -> bool {
         let was_sent = std::mem::replace(&mut self.final_warning_sent, is_near_expiry);
         if is_near_expiry { !was_sent } else { now >= self.next_report_at }
     }
@@ -186,7 +191,7 @@ mod tests {
         message: impl Fn(u32) -> &'static str,
         near_expiry_from: u32,
     ) -> Vec<u32> {
-        let start = Instant::now();
+        let start = clock::now();
         let mut failures = RenewalFailures::new(failure(message(0)), start);
         let mut record = |&step: &u32| {
             let now = start + Duration::from_millis(100) * step;

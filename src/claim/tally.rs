@@ -7,8 +7,6 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::{
     ClaimState,
     command::{Conflict, Response},
@@ -18,6 +16,7 @@ use super::{
 };
 use crate::{
     error::{Error, LossReason, NodeError},
+    rt::clock::LeaseInstant,
     types::{PerNode, SmallList, node_set::NodeSet, validity::majority_size},
 };
 
@@ -106,14 +105,14 @@ impl ClaimState {
     }
 
     /// Whether a majority has the lock until `deadline`, allowing for rounding by the nodes.
-    pub(crate) fn has_quorum_until(&self, deadline: Instant) -> bool {
+    pub(crate) fn has_quorum_until(&self, deadline: LeaseInstant) -> bool {
         self.quorum_deadline()
             .is_some_and(|quorum_deadline| quorum_deadline + TTL_ROUNDING >= deadline)
     }
 
     /// Whether more than half of all nodes have a vote that lasts until `deadline`. Counts independently of
     /// `quorum_deadline`, so that assertions can check its result.
-    pub(super) fn recount_confirms_quorum_until(&self, deadline: Instant) -> bool {
+    pub(super) fn recount_confirms_quorum_until(&self, deadline: LeaseInstant) -> bool {
         let votes = self.count_nodes(|node_state| node_state.vote.valid_until >= Some(deadline));
         2 * votes > self.node_states.len()
     }

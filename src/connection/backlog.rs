@@ -9,14 +9,16 @@
 
 use std::{collections::VecDeque, mem};
 
-use tokio::time::Instant;
-
 use super::{
     context::Deferred,
     established::{Connection, OutgoingRequest},
     pipeline::{MAX_IN_FLIGHT, Pipeline},
 };
-use crate::{claim::wait::Condition, protocol::error::Failure, rt::clock};
+use crate::{
+    claim::wait::Condition,
+    protocol::error::Failure,
+    rt::clock::{self, LeaseInstant},
+};
 
 /// The requests that wait for room in the pipeline, oldest first.
 #[derive(Default)]
@@ -84,7 +86,7 @@ impl Connection {
     ///
     /// A request that no caller needs is still sent within the node timeout, so that a node that is only briefly behind gets
     /// its copy of each lock. A request whose caller still waits is never shed.
-    fn reason_to_shed(&self, request: &OutgoingRequest, now: Instant) -> Option<Failure> {
+    fn reason_to_shed(&self, request: &OutgoingRequest, now: LeaseInstant) -> Option<Failure> {
         let is_overdue = request.sent_at() + self.context.node_timeout <= now;
         let is_useless = match request {
             OutgoingRequest::Command(claim_cmd) if !claim_cmd.may_send() => {

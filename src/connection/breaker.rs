@@ -5,9 +5,7 @@
 //! Locks that may already have a key on the node are unaffected, so their renewals and releases always get through.
 //! So are locks that need every node: the errors may concern only one shard behind a proxy, and other keys must keep working.
 
-use tokio::time::Instant;
-
-use crate::{protocol::error::Failure, types::backoff::Backoff};
+use crate::{protocol::error::Failure, rt::clock::LeaseInstant, types::backoff::Backoff};
 
 /// Consecutive errors that open the breaker.
 const THRESHOLD: u32 = 16;
@@ -22,7 +20,7 @@ pub(super) struct CircuitBreaker {
 struct Open {
     cause: Failure,
     probe_count: u32,
-    next_probe_at: Instant,
+    next_probe_at: LeaseInstant,
 }
 
 impl CircuitBreaker {
@@ -31,7 +29,7 @@ impl CircuitBreaker {
     }
 
     /// Returns whether this error opens the breaker.
-    pub(super) fn on_error(&mut self, cause: &Failure, now: Instant) -> bool {
+    pub(super) fn on_error(&mut self, cause: &Failure, now: LeaseInstant) -> bool {
         self.consecutive_errors = self.consecutive_errors.saturating_add(1);
         let opens = self.consecutive_errors == THRESHOLD;
         if opens {
@@ -46,7 +44,7 @@ impl CircuitBreaker {
     }
 
     /// Checks whether a new lock may use the node.
-    pub(super) fn check(&mut self, now: Instant) -> Result<(), Failure> {
+    pub(super) fn check(&mut self, now: LeaseInstant) -> Result<(), Failure> {
         let Some(open) = &mut self.open else { return Ok(()) };
         if now < open.next_probe_at {
             return Err(Failure::BackingOff(open.cause.clone().into()));
@@ -62,8 +60,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::rt::clock;
 
-    fn fail(breaker: &mut CircuitBreaker, times: u32, now: Instant) {
+    fn fail(breaker: &mut CircuitBreaker, times: u32, now: LeaseInstant) {
         for _ in 0..times {
             breaker.on_error(&Failure::UnexpectedReply, now);
         }
@@ -71,7 +70,7 @@ mod tests {
 
     #[test]
     fn breaker_opens_after_consecutive_errors_and_closes_on_success() {
-        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        let (mut breaker, now) = (CircuitBreaker::default(), clock::now());
         for _ in 0..2 {
             fail(&mut breaker, THRESHOLD - 1, now);
             assert!(breaker.check(now).is_ok());
@@ -83,7 +82,7 @@ mod tests {
 
     #[test]
     fn open_breaker_allows_probes_at_growing_intervals() {
-        let (mut breaker, start) = (CircuitBreaker::default(), Instant::now());
+        let (mut breaker, start) = (CircuitBreaker::default(), clock::now());
         fail(&mut breaker, THRESHOLD, start);
         let mut is_probe = |millis: &u64| {
             let now = start + Duration::from_millis(*millis);

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 
 use super::established::{OutgoingRequest, Query, Replies};
 use crate::{
@@ -24,7 +24,10 @@ use crate::{
     error::NodeError,
     metrics,
     protocol::{error::Failure, message::Database},
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     targets,
 };
 
@@ -131,7 +134,7 @@ impl NodeContext {
 
     /// Records the latency of a reply, or counts a failure. Failures that originate in this process are not counted
     /// against the node.
-    pub(super) fn record_metrics(&self, sent_at: Instant, failure: Option<&Failure>) {
+    pub(super) fn record_metrics(&self, sent_at: LeaseInstant, failure: Option<&Failure>) {
         if !cfg!(feature = "metrics") {
             return;
         }
@@ -157,7 +160,7 @@ pub(super) struct ReachabilityLog {
 
 #[derive(Clone, Copy, Debug)]
 struct Downtime {
-    since: Instant,
+    since: LeaseInstant,
     reason: DownReason,
 }
 

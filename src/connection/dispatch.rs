@@ -10,7 +10,7 @@
 use std::{future::Future, mem, pin::Pin, task::Context, time::Duration};
 
 use redis::Value;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Sleep, sleep};
 
 use super::{
     context::{Deferred, DownReason},
@@ -24,7 +24,10 @@ use crate::{
         decode::{decode, is_publish_denied},
         error::{Failure, TurnKeyError},
     },
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     targets,
 };
 
@@ -45,7 +48,7 @@ impl Connection {
         pipeline: &mut Pipeline,
         request: &OutgoingRequest,
         replies: &[Reply],
-        now: Instant,
+        now: LeaseInstant,
     ) -> Option<Failure> {
         pipeline.on_received(now);
         let is_single_server = self.connection_id.is_single_server;
@@ -323,7 +326,7 @@ impl Connection {
         &self,
         seq: u64,
         replies: Replies,
-        now: Instant,
+        now: LeaseInstant,
         deferred: &mut Deferred,
     ) -> Result<(), ReplyMismatch> {
         let mut pipeline = lock(&self.pipeline);
@@ -381,7 +384,7 @@ fn has_code(failure: &Failure, codes: &[&str]) -> bool {
 pub(super) struct RequestTimer {
     sleep: Pin<Box<Sleep>>,
     /// The deadline that `sleep` is set to.
-    armed_for: Option<Instant>,
+    armed_for: Option<LeaseInstant>,
     /// How many times in a row the timer fired late, and the timeout was extended for that reason.
     timeout_extensions: u32,
 }
@@ -432,9 +435,9 @@ impl Connection {
     pub(super) fn time_out_requests(
         &self,
         pipeline: &mut Pipeline,
-        now: Instant,
+        now: LeaseInstant,
         deferred: &mut Deferred,
-    ) -> Option<Instant> {
+    ) -> Option<LeaseInstant> {
         let context = &self.context;
         let is_cluster = !self.connection_id.is_single_server;
         let failure = Failure::TimedOut(context.node_timeout);

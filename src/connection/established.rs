@@ -45,7 +45,10 @@ use crate::{
     protocol::{
         Delivery, EncodedCommand, Encoding, Route, TurnKey, decode::RequestId, error::Failure,
     },
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::{SmallList, key::Key},
 };
 
@@ -454,7 +457,7 @@ pub(super) struct Query {
     pub(super) cmds: SmallList<Cmd>,
     /// Address of the cluster server to send to, if it must be a particular one.
     pub(super) server: Option<String>,
-    pub(super) sent_at: Instant,
+    pub(super) sent_at: LeaseInstant,
     /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
     /// The lock's key, if the query calls a script that declares the turn key.
@@ -512,7 +515,7 @@ impl ClaimCommand {
 }
 
 impl OutgoingRequest {
-    pub(super) const fn sent_at(&self) -> Instant {
+    pub(super) const fn sent_at(&self) -> LeaseInstant {
         match self {
             Self::Command(claim_cmd) => claim_cmd.round_command.sent_at,
             Self::Query(query) => query.sent_at,
@@ -550,7 +553,7 @@ impl OutgoingRequest {
     }
 
     /// Whether the request may still create a key that would need an undo.
-    pub(super) fn may_grant(&self, now: Instant) -> bool {
+    pub(super) fn may_grant(&self, now: LeaseInstant) -> bool {
         matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
     }
 

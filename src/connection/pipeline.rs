@@ -27,7 +27,11 @@ use super::{
     breaker::CircuitBreaker,
     established::{OutgoingRequest, Reply, VoteEligibility},
 };
-use crate::{protocol::error::Failure, rt::clock, types::key::Key};
+use crate::{
+    protocol::error::Failure,
+    rt::clock::{self, LeaseInstant},
+    types::key::Key,
+};
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
 /// delay.
@@ -61,14 +65,14 @@ pub(super) struct Pipeline {
     /// How many entries at the front of `in_flight` have timed out or completed, so that no caller waits for them.
     timed_out_count: usize,
     /// When the last reply arrived. Before the first reply, when the connection was opened.
-    pub(super) last_received_at: Instant,
+    pub(super) last_received_at: LeaseInstant,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
     pub(super) failure_count: u32,
     /// Number of timeouts since the last reply. Successive requests with the same send time count as one timeout.
     consecutive_timeouts: u32,
     /// The send time of the last request that was counted in `consecutive_timeouts`.
-    last_timeout_sent_at: Option<Instant>,
+    last_timeout_sent_at: Option<LeaseInstant>,
     pub(super) eligibility: VoteEligibility,
     /// Whether the ACL user may publish releases to waiters. `true` until the reply to a release shows otherwise.
     pub(super) can_publish: bool,
@@ -89,7 +93,7 @@ pub(super) struct Pipeline {
     /// Timeout for each request.
     timeout: Duration,
     /// When the driver next checks for timeouts. `None` while the connection is idle.
-    pub(super) timer_deadline: Option<Instant>,
+    pub(super) timer_deadline: Option<LeaseInstant>,
     /// `None` if the driver has already been woken, or has not been polled yet.
     pub(super) driver_waker: Option<Waker>,
 }
@@ -118,7 +122,7 @@ pub(super) enum FailureScope {
 pub(super) struct InFlightRequest {
     pub(super) request: OutgoingRequest,
     /// When the request's timeout starts: at its send time or, once it has been handed to redis-rs, at the handover.
-    timeout_start: Instant,
+    timeout_start: LeaseInstant,
 }
 
 impl Pipeline {
@@ -394,7 +398,7 @@ impl Pipeline {
     /// Time spent waiting behind requests that are being answered does not count, so every reply restarts the timeouts
     /// of the remaining requests. The servers of a cluster reply independently, so in a cluster a reply restarts only
     /// the timeouts of requests that have not been handed to redis-rs yet.
-    pub(super) fn next_timeout(&mut self, now: Instant, is_cluster: bool) -> NextTimeout<'_> {
+    pub(super) fn next_timeout(&mut self, now: LeaseInstant, is_cluster: bool) -> NextTimeout<'_> {
         let timeout = self.timeout;
         loop {
             let Some(pending) = self.in_flight.get(self.timed_out_count) else {
@@ -434,7 +438,7 @@ impl Pipeline {
     }
 
     /// Records that a reply arrived, and resets the count of consecutive timeouts.
-    pub(super) fn on_received(&mut self, now: Instant) {
+    pub(super) fn on_received(&mut self, now: LeaseInstant) {
         self.last_received_at = now;
         self.consecutive_timeouts = 0;
         self.last_timeout_sent_at = None;
@@ -451,7 +455,7 @@ pub(super) enum NextTimeout<'a> {
     /// This request has just timed out.
     TimedOut(&'a mut InFlightRequest),
     /// Nothing is overdue. Check again at this time.
-    At(Instant),
+    At(LeaseInstant),
     /// No request is in flight, so no timer is needed.
     Idle,
 }

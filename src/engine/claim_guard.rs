@@ -14,7 +14,7 @@ use super::{Engine, events::warn_unreported_loss, heal};
 use crate::{
     claim::{Claim, command::Identity, options::ClaimOptions, wait::Condition},
     error::{Error, Result},
-    rt::clock,
+    rt::clock::{self, LeaseInstant},
     targets,
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
@@ -33,7 +33,7 @@ pub(crate) struct Grant {
     pub(crate) token: u64,
     pub(crate) ttl: Duration,
     /// When the attempt started.
-    pub(crate) started: Instant,
+    pub(crate) started: LeaseInstant,
 }
 
 impl Engine {

@@ -7,12 +7,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
-
 use crate::{
     claim::{Claim, schedule::RenewalMode, tally::RoundSummary},
     error::LossReason,
-    rt::clock,
+    rt::clock::{self, LeaseInstant},
     targets,
     types::event::RenewalEvent,
 };
@@ -29,7 +27,7 @@ pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Durat
 }
 
 /// Stops renewal and emits [`RenewalEvent::Stopped`], at most once per lock. The lock expires at `deadline`.
-pub(super) fn emit_stopped(claim: &Claim, deadline: Instant) {
+pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
     if !claim.mark_max_hold_reached() {
         return;
     }

@@ -26,6 +26,7 @@ use crate::{
         client::{Callbacks, NodeClient, NodeSubscription},
         subscriber::OnNotice,
     },
+    rt::clock::LeaseInstant,
     rt::timeout::timeout_with_tick,
     types::{key::Key, settings::Settings, validity::majority_size},
 };
@@ -97,7 +98,7 @@ impl Quorum {
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
-        sent_at: Instant,
+        sent_at: LeaseInstant,
     ) -> u32 {
         self.send_round_with(claim, nodes, command, sent_at, WriteMode::Now)
     }
@@ -109,7 +110,7 @@ impl Quorum {
         claim: &Arc<Claim>,
         nodes: impl IntoIterator<Item = usize, IntoIter: Clone>,
         command: Command,
-        sent_at: Instant,
+        sent_at: LeaseInstant,
         write_mode: WriteMode,
     ) -> u32 {
         let nodes = nodes.into_iter();

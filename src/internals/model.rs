@@ -15,6 +15,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
@@ -143,7 +144,7 @@ pub struct Node(Keyspace);
 impl Node {
     /// Executes a command.
     pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
-        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), clock::now()).0 {
+        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), Instant::now()).0 {
             Response::Granted { token } => Reply::Granted(to_count(token)),
             Response::AlreadyOwned { token, .. } => Reply::Ours(to_count(token)),
             Response::Refused { .. } | Response::Inspected(_) | Response::LeftTurn => {
@@ -168,7 +169,7 @@ impl Node {
         let any_owner = OwnerToken::random();
         let target = lock_target(&any_owner, AttemptId::EMPTY);
         let Response::Inspected(key_state) =
-            keyspace.execute(target, Command::Inspect, clock::now()).0
+            keyspace.execute(target, Command::Inspect, Instant::now()).0
         else {
             return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };

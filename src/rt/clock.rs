@@ -2,6 +2,7 @@
 //! fencing tokens and to check the servers' clocks.
 
 use std::{
+    ops::{Add, Sub},
     sync::{
         LazyLock,
         atomic::{AtomicU64, Ordering},
@@ -38,23 +39,76 @@ const MAX_READ_GAP: Duration = Duration::from_millis(1);
 /// exact.
 const MAX_WALL_MICROS: u64 = 8_000_000_000_000_000;
 
-/// The current time, by a clock that keeps advancing while the machine is suspended.
+/// An instant on the clock that keeps advancing while the machine is suspended.
 ///
 /// This is tokio's clock (so tests can pause it) plus the time spent suspended. Every lock deadline is measured by this
-/// clock; [`to_tokio`] converts a deadline to tokio's clock, which timers and callers use.
-pub(crate) fn now() -> Instant {
-    let now = Instant::now();
-    now + suspended_at(now)
+/// clock. It has its own type because a comparison with tokio's clock would make a lock appear valid after a suspend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LeaseInstant(Instant);
+
+impl LeaseInstant {
+    /// The same reading as a plain instant, for the simulation's oracle, which has a suspend-aware clock of its own.
+    #[cfg(test)]
+    pub(crate) const fn into_inner(self) -> Instant {
+        self.0
+    }
+
+    pub(crate) fn checked_add(self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    pub(crate) fn checked_sub(self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
+
+    pub(crate) fn checked_duration_since(self, earlier: Self) -> Option<Duration> {
+        self.0.checked_duration_since(earlier.0)
+    }
+
+    pub(crate) fn saturating_duration_since(self, earlier: Self) -> Duration {
+        self.0.saturating_duration_since(earlier.0)
+    }
 }
 
-/// The instant on tokio's clock at which [`now`] will reach `instant`, unless the machine is suspended before then.
-pub(crate) fn to_tokio(instant: Instant) -> Instant {
+impl Add<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + duration)
+    }
+}
+
+impl Sub<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0 - duration)
+    }
+}
+
+/// Saturates at zero.
+impl Sub for LeaseInstant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.saturating_duration_since(earlier)
+    }
+}
+
+pub(crate) fn now() -> LeaseInstant {
+    let now = Instant::now();
+    LeaseInstant(now + suspended_at(now))
+}
+
+/// The instant on tokio's clock, which timers and callers use, at which [`now`] will reach `instant`, unless the machine
+/// is suspended before then.
+pub(crate) fn to_tokio(LeaseInstant(instant): LeaseInstant) -> Instant {
     instant.checked_sub(suspended()).unwrap_or(instant)
 }
 
 /// When to wake up to check whether `instant` has passed. At most a second from now, because timers stop while the
 /// machine is suspended.
-pub(crate) fn next_check_at(instant: Instant) -> Instant {
+pub(crate) fn next_check_at(instant: LeaseInstant) -> Instant {
     to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
 }
 

@@ -16,11 +16,15 @@ use std::{
 
 use futures_util::future::select_ok;
 use redis::{ConnectionAddr, ConnectionInfo, RedisFuture, io::AsyncDNSResolver};
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
 use crate::{
     protocol::error::Failure,
-    rt::{clock, lock, timeout::stall_tolerant_timeout},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+        timeout::stall_tolerant_timeout,
+    },
 };
 
 /// How long a connect waits for a lookup. By default, the system takes 5 s to skip each name server that is down.
@@ -41,7 +45,7 @@ struct Lookup(watch::Receiver<Option<Result<Resolved, String>>>);
 struct Resolved {
     /// Never empty. The ports are 0.
     addresses: Vec<SocketAddr>,
-    reusable_until: Instant,
+    reusable_until: LeaseInstant,
 }
 
 impl Lookup {
@@ -84,7 +88,10 @@ fn resolve_blocking(host: &str) -> Result<Resolved, String> {
         return Err("the host has no address".into());
     }
     let now = clock::now();
-    Ok(Resolved { addresses, reusable_until: now + reuse_time(now.duration_since(started_at)) })
+    Ok(Resolved {
+        addresses,
+        reusable_until: now + reuse_time(now.saturating_duration_since(started_at)),
+    })
 }
 
 /// A slow result is reused for longer, because it must last through the further lookups of a discovery: the Sentinels
@@ -244,7 +251,7 @@ mod tests {
         let _gate = delay_lookups("certificates.test");
         let connector = Connector::from_url("redis://certificates.test").unwrap();
         let diagnoser = crate::transport::ConnectDiagnoser::default();
-        let started_at = Instant::now();
+        let started_at = tokio::time::Instant::now();
         let connect = Box::pin(connector.connect(&diagnoser, NODE_TIMEOUT));
         let failure = connector.with_connect_timeout(NODE_TIMEOUT, connect).await.err().unwrap();
         assert!(failure.to_string().contains("DNS lookup of certificates.test"), "{failure}");

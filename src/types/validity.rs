@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::PerNode;
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    rt::clock::LeaseInstant,
+};
 
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(1);
 pub(super) const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -71,7 +72,7 @@ impl ClockDrift {
 
     /// The instant at which a node's vote stops being valid, given when the command was sent and the key's TTL on that
     /// node.
-    pub(crate) fn deadline(self, sent_at: Instant, ttl: Duration) -> Instant {
+    pub(crate) fn deadline(self, sent_at: LeaseInstant, ttl: Duration) -> LeaseInstant {
         sent_at + self.usable_ttl(ttl)
     }
 }
@@ -108,9 +109,9 @@ pub(crate) fn ceil_millis(ttl: Duration) -> u64 {
 /// 5 in `docs/proofs.md`).
 pub(crate) fn quorum_deadline(
     majority_size: usize,
-    deadlines: impl Iterator<Item = Instant>,
-) -> Option<Instant> {
-    let mut deadlines: PerNode<Instant> = deadlines.collect();
+    deadlines: impl Iterator<Item = LeaseInstant>,
+) -> Option<LeaseInstant> {
+    let mut deadlines: PerNode<LeaseInstant> = deadlines.collect();
     deadlines.sort_unstable_by(|a, b| b.cmp(a));
     deadlines.get(majority_size - 1).copied()
 }
@@ -123,6 +124,7 @@ pub(crate) const fn majority_size(node_count: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rt::clock;
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -130,14 +132,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deadline_subtracts_drift_allowance() {
-        let sent_at = Instant::now();
+        let sent_at = clock::now();
         let deadline = ClockDrift::default().deadline(sent_at, ms(10_000));
         assert_eq!(deadline - sent_at, ms(10_000 - 100 - 2));
     }
 
     #[tokio::test(start_paused = true)]
     async fn ttl_below_drift_allowance_gives_no_validity() {
-        let sent_at = Instant::now();
+        let sent_at = clock::now();
         assert_eq!(ClockDrift::default().deadline(sent_at, ms(1)), sent_at);
     }
 
@@ -175,7 +177,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn quorum_deadline_is_qth_largest() {
-        let start = Instant::now();
+        let start = clock::now();
         let deadlines = || [5, 1, 9, 7].map(|n| start + ms(n)).into_iter();
         assert_eq!(quorum_deadline(3, deadlines()), Some(start + ms(5)));
         assert_eq!(quorum_deadline(5, deadlines()), None);

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     client::{FOREVER, Worker},
-    oracle::Lock,
+    oracle::{Lock, lease_deadline},
     process::now,
 };
 use crate::{LockGuard, Lost, claim::ClaimState};
@@ -22,7 +22,7 @@ impl Worker {
                 is_lost = is_lost || self.random_action(&guard, lost.as_mut()).await;
             }
         }
-        let deadline = guard.claim().valid_until();
+        let deadline = lease_deadline(guard.claim());
         let (owner, lock) = (guard.owner_token().clone(), Lock::from_guard(&guard));
         match rng.range(0..20) {
             0 if rng.chance(40) => {
@@ -65,7 +65,7 @@ impl Worker {
                 0..=3 => sleep(delay).await,
                 4 if sim.can_wait_for_loss() => sleep(FOREVER).await,
                 _ => {
-                    let deadline = guard.claim().valid_until();
+                    let deadline = lease_deadline(guard.claim());
                     let single_attempt = choice % 2 == 0;
                     let was_released = sim.oracle.is_release_confirmed(&Lock::from_guard(guard));
                     let extend = async {

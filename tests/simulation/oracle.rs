@@ -243,7 +243,7 @@ impl Oracle {
         );
         let claim = Arc::downgrade(guard.claim());
         let initial_validity =
-            guard.claim().valid_until().unwrap_or(now).saturating_duration_since(now);
+            lease_deadline(guard.claim()).unwrap_or(now).saturating_duration_since(now);
         let held = TrackedGuard {
             process: process.clone(),
             lock: new_lock,
@@ -339,7 +339,7 @@ impl Oracle {
         let releasing = &state.releasing;
         for held in state.guards.iter_mut().filter(|held| !held.process.is_dead()) {
             let Some(claim) = held.claim.upgrade().filter(is_valid) else { continue };
-            held.deadline = claim.valid_until().unwrap_or(held.deadline);
+            held.deadline = lease_deadline(&claim).unwrap_or(held.deadline);
             if !releasing.contains(&held.lock) {
                 valid.push(&held.lock);
             }
@@ -408,7 +408,7 @@ impl Oracle {
             .map(|held| (held.deadline, held.initial_validity))
             .unzip();
         let deadline =
-            guard.claim().valid_until().max(tracked).unwrap_or(now).max(process.last_change());
+            lease_deadline(guard.claim()).max(tracked).unwrap_or(now).max(process.last_change());
         let slack = if self.plan.suspends { Duration::from_secs(1) } else { Duration::ZERO };
         let is_late = now > deadline + slack + TIMER_TICK;
         self.check(!is_late, || format!("{owner}: loss reported {:?} late", now - deadline));
@@ -501,4 +501,9 @@ impl Oracle {
 /// Whether an owner token was chosen by the caller, so that many locks may have it.
 fn is_explicit_owner(owner: &str) -> bool {
     owner.starts_with("chosen")
+}
+
+/// The lock's deadline, to be compared with the simulation's clock.
+pub(super) fn lease_deadline(claim: &Claim) -> Option<Instant> {
+    claim.valid_until().map(crate::rt::clock::LeaseInstant::into_inner)
 }

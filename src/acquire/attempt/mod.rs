@@ -32,7 +32,7 @@ use crate::{
     },
     error::{Error, Result, Waiter},
     metrics::Label,
-    rt::clock,
+    rt::clock::{self, LeaseInstant},
     types::{
         attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken, validity::MIN_TTL,
     },
@@ -120,7 +120,7 @@ struct Voting<'a> {
 #[derive(Clone, Copy, Debug)]
 struct Proposal {
     token: u64,
-    started: Instant,
+    started: LeaseInstant,
 }
 
 impl Proposal {

@@ -32,6 +32,7 @@ use self::{
 };
 use super::outage::{Outage, QuorumHealth};
 use crate::{
+    rt::clock::LeaseInstant,
     rt::lock,
     types::key::{Key, MAX_KEY_LEN},
 };
@@ -600,7 +601,7 @@ pub(crate) enum Event {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocalHolder {
     /// The latest time at which the lock expires, unless it is extended.
-    pub(crate) max_expiry: Instant,
+    pub(crate) max_expiry: LeaseInstant,
     /// The signal counts from before the attempt in which that waiter acquired the lock.
     pub(crate) counts_before_attempt: SignalCounts,
 }

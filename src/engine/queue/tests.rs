@@ -333,8 +333,10 @@ fn outage_of_key_without_waiters_does_not_signal_other_queues() {
 fn next_waiter_sees_local_holder_until_release() {
     let (queues, key) = (queues(), key("k"));
     let (first, second) = (enqueue(&queues, &key), enqueue(&queues, &key));
-    let holder =
-        LocalHolder { max_expiry: Instant::now(), counts_before_attempt: first.signal_counts() };
+    let holder = LocalHolder {
+        max_expiry: crate::rt::clock::now(),
+        counts_before_attempt: first.signal_counts(),
+    };
     assert!(second.holder().is_none());
     first.leave_as_holder(holder);
     assert_eq!(second.holder().map(|holder| holder.max_expiry), Some(holder.max_expiry));
@@ -348,8 +350,10 @@ fn next_waiter_sees_local_holder_until_release() {
 fn last_waiter_leaving_as_holder_removes_queue() {
     let (queues, key) = (queues(), key("k"));
     let only = enqueue(&queues, &key);
-    let holder =
-        LocalHolder { max_expiry: Instant::now(), counts_before_attempt: only.signal_counts() };
+    let holder = LocalHolder {
+        max_expiry: crate::rt::clock::now(),
+        counts_before_attempt: only.signal_counts(),
+    };
     only.leave_as_holder(holder);
     assert!(queues.is_empty());
 }

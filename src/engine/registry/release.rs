@@ -25,7 +25,10 @@ use crate::{
         release::ReleaseProgress,
     },
     connection::established::WriteMode,
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::{backoff::Backoff, retry::jitter},
 };
 
@@ -103,7 +106,7 @@ impl Registry {
     }
 
     /// When the next release retry is due.
-    pub(crate) fn next_retry_at(&self) -> Option<Instant> {
+    pub(crate) fn next_retry_at(&self) -> Option<LeaseInstant> {
         lock(&self.state).retries.next_due()
     }
 
@@ -140,19 +143,19 @@ impl Registry {
 pub(super) struct RetryQueue {
     /// The retries by due time and claim ID. Each holds the claim and the number of release rounds it had when the
     /// retry was scheduled. If that number has changed since, the retry is stale.
-    by_time: BTreeMap<(Instant, u64), (Arc<Claim>, u32)>,
+    by_time: BTreeMap<(LeaseInstant, u64), (Arc<Claim>, u32)>,
     /// IDs of the claims whose retry has been sent but has no result yet. They count as pending work, because the retry
     /// may fail too.
     in_flight: BTreeSet<u64>,
 }
 
 impl RetryQueue {
-    fn schedule(&mut self, due: Instant, claim: Arc<Claim>, rounds: u32) {
+    fn schedule(&mut self, due: LeaseInstant, claim: Arc<Claim>, rounds: u32) {
         self.in_flight.remove(&claim.id);
         self.by_time.insert((due, claim.id), (claim, rounds));
     }
 
-    fn next_due(&self) -> Option<Instant> {
+    fn next_due(&self) -> Option<LeaseInstant> {
         self.by_time.first_key_value().map(|((due, _), _)| *due)
     }
 
@@ -161,7 +164,7 @@ impl RetryQueue {
     ///
     /// The claim of a stale retry is returned too, so that the caller can drop it after unlocking the mutex. A claim
     /// owns a user callback, whose destructor must not run under the mutex.
-    fn pop_due(&mut self, now: Instant) -> Option<(Arc<Claim>, bool)> {
+    fn pop_due(&mut self, now: LeaseInstant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
         let (_, (claim, rounds)) = self.by_time.pop_first()?;
         let is_current = claim.release_tries_and_start().0 == rounds;

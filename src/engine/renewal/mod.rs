@@ -33,7 +33,7 @@ use crate::{
     },
     connection::established::WriteMode,
     metrics,
-    rt::clock,
+    rt::clock::{self, LeaseInstant},
     targets,
     types::event::RenewalEvent,
 };
@@ -79,14 +79,14 @@ pub(super) struct Scheduler {
     /// backlog of renewal timers.
     expiry_timers: TimerQueue,
     /// The locks that are due for renewal, by deadline and claim ID, so that the first to expire is renewed first.
-    due_locks: BTreeMap<(Instant, u64), Arc<Claim>>,
+    due_locks: BTreeMap<(LeaseInstant, u64), Arc<Claim>>,
     /// The channel on which running batches report back.
     batch_events: (mpsc::UnboundedSender<BatchEvent>, mpsc::UnboundedReceiver<BatchEvent>),
     batches_in_flight: usize,
     /// The current limit on `batches_in_flight`. During an outage, a few batches suffice to detect recovery.
     batch_limit: usize,
     /// No batch starts before this time.
-    backoff_until: Instant,
+    backoff_until: LeaseInstant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,7 +100,7 @@ enum TimerKind {
 }
 
 /// The due time, the claim ID and the action.
-type Timer = (Instant, u64, TimerKind);
+type Timer = (LeaseInstant, u64, TimerKind);
 
 /// A future that renews several locks together.
 type Batch = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -183,7 +183,7 @@ impl Scheduler {
     }
 
     /// When the scheduler next has work to do, unless a batch finishes earlier.
-    fn next_due(&self) -> Option<Instant> {
+    fn next_due(&self) -> Option<LeaseInstant> {
         let may_start = !self.due_locks.is_empty() && self.batches_in_flight < self.batch_limit;
         let batch_start = may_start.then_some(self.backoff_until);
         batch_start
@@ -212,7 +212,7 @@ impl Scheduler {
     }
 
     /// Takes the locks for the next batch, if any are due and a batch may start.
-    fn take_due_batch(&mut self, now: Instant) -> Option<Vec<PendingRenewal>> {
+    fn take_due_batch(&mut self, now: LeaseInstant) -> Option<Vec<PendingRenewal>> {
         self.collect_due_locks(now);
         // Check the deadlines only when no renewal timer is overdue. Then `collect_due_locks` is the first to find an
         // expired lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
@@ -249,7 +249,7 @@ impl Scheduler {
     }
 
     /// Handles the deadline and final-warning timers that are due.
-    fn check_expiries(&mut self, now: Instant) {
+    fn check_expiries(&mut self, now: LeaseInstant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let Some((_, id, kind)) = self.expiry_timers.pop_due(now) else { break };
             let Some(claim) = self.registry.get(id) else { continue };
@@ -274,7 +274,7 @@ impl Scheduler {
     ///
     /// Locks are moved early only until one batch is full. Otherwise locks with a short TTL would be added again right
     /// after each renewal, and would keep overtaking the backlog.
-    fn collect_due_locks(&mut self, now: Instant) {
+    fn collect_due_locks(&mut self, now: LeaseInstant) {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let is_partial_batch = (1..MAX_BATCH_SIZE).contains(&self.due_locks.len());
             let deadline = if is_partial_batch { now + BATCH_WINDOW } else { now };
@@ -293,7 +293,7 @@ impl Scheduler {
 async fn renew(
     quorum: Arc<Quorum>,
     mut renewals: Vec<PendingRenewal>,
-    assembled_at: Instant,
+    assembled_at: LeaseInstant,
     events: mpsc::UnboundedSender<BatchEvent>,
 ) {
     let first = &renewals[0].claim;
@@ -369,7 +369,7 @@ struct PendingRenewal {
     claim: Arc<Claim>,
     extension: Extension,
     /// The lock's deadline before this renewal.
-    old_deadline: Instant,
+    old_deadline: LeaseInstant,
     /// The number of the round that carries this renewal. It is 0 until the renewal is sent.
     round: u32,
 }
@@ -417,7 +417,7 @@ impl PendingRenewal {
     }
 
     /// Reports a successful renewal. Returns when the next one is due, or `None` if renewal stops.
-    fn on_success(&self, valid_until: Instant, now: Instant) -> Option<Instant> {
+    fn on_success(&self, valid_until: LeaseInstant, now: LeaseInstant) -> Option<LeaseInstant> {
         let claim = &self.claim;
         claim.clear_renewal_failures();
         let (key, ttl) = (claim.key(), self.extension.ttl);
@@ -435,7 +435,7 @@ impl PendingRenewal {
     }
 
     /// Records a failed renewal and reports it, subject to a rate limit. Returns when to retry.
-    fn on_failure(&self, valid_until: Instant, now: Instant) -> Instant {
+    fn on_failure(&self, valid_until: LeaseInstant, now: LeaseInstant) -> LeaseInstant {
         let claim = &self.claim;
         metrics::record_renewal_failure(claim.label);
         let summary = claim.read(|state| state.round_summary(self.round));
@@ -450,7 +450,11 @@ impl PendingRenewal {
 
 /// Reports, shortly before the lock expires, that its renewal is still failing. If the lock has been extended since the
 /// timer was set, the warning is not due yet: then this returns a new timer, provided that renewal is still failing.
-fn report_final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Option<Timer> {
+fn report_final_warning(
+    claim: &Claim,
+    now: LeaseInstant,
+    valid_until: LeaseInstant,
+) -> Option<Timer> {
     let final_warning = claim.final_warning_at()?;
     if final_warning > now {
         return claim
@@ -464,7 +468,7 @@ fn report_final_warning(claim: &Claim, now: Instant, valid_until: Instant) -> Op
 }
 
 /// When the lock's next renewal is due, or `None` if it is not to be renewed again.
-fn next_renewal_at(claim: &Claim, now: Instant) -> Option<Instant> {
+fn next_renewal_at(claim: &Claim, now: LeaseInstant) -> Option<LeaseInstant> {
     claim.renewal_due_at(claim.renewal()?, now)
 }
 
@@ -481,12 +485,12 @@ impl TimerQueue {
         self.entries.insert(timer);
     }
 
-    fn next_due(&self) -> Option<Instant> {
+    fn next_due(&self) -> Option<LeaseInstant> {
         self.entries.first().map(|(at, ..)| *at)
     }
 
     /// Removes the earliest timer if it is due by `deadline`.
-    fn pop_due(&mut self, due_by: Instant) -> Option<Timer> {
+    fn pop_due(&mut self, due_by: LeaseInstant) -> Option<Timer> {
         self.next_due().filter(|at| *at <= due_by)?;
         self.entries.pop_first()
     }

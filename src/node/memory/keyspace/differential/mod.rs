@@ -26,7 +26,6 @@ use crate::{
         TouchMode,
     },
     protocol::{Delivery, scripts},
-    rt::clock,
     simulation::Rng,
     types::{
         attempt_id::AttemptId,
@@ -94,7 +93,7 @@ struct Pair<'a> {
 impl<'a> Pair<'a> {
     fn new(server: &'a mut Server, mutation: Option<Mutation>) -> Self {
         server.clear();
-        Self { server, mutation, keyspace: Keyspace::default(), start: clock::now(), now_ms: 0 }
+        Self { server, mutation, keyspace: Keyspace::default(), start: Instant::now(), now_ms: 0 }
     }
 
     /// Returns the response and the notice if both sides agree, and otherwise describes the difference.
