@@ -194,7 +194,7 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     let claim = claim_guard.claim();
     tracing::debug!(
         target: targets::LOCK,
-        parent: &claim.span(),
+        parent: &claim.reports.span(),
         key = claim.key(),
         fencing_token = token,
         "lock adopted"
@@ -223,7 +223,7 @@ async fn adopt(
     let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
     if !quorum.wait_for(claim, Condition::RoundDecided { round }, deadline).await {
         let waited = clock::now() - sent_at;
-        claim.time_out_pending(|node| quorum.node(node).timeout_error(waited));
+        claim.fail_pending(|node| Some(quorum.node(node).timeout_error(waited)));
     }
     let (confirmed_count, refused_count, summary) = claim.read(|state| {
         (state.confirmed_count(round), state.non_vote_count(round), state.round_summary(round))

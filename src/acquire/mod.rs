@@ -37,7 +37,7 @@ use self::{
     turns::RequestedTurns,
 };
 use crate::{
-    claim::options::Origin,
+    claim::{ClaimState, options::Origin},
     engine::{
         Engine,
         claim_guard::ClaimGuard,
@@ -78,7 +78,7 @@ pub(crate) fn record_result(metrics: &mut AcquireMetrics, result: Result<&ClaimG
     if let Ok(claim) = result.map(ClaimGuard::claim) {
         tracing::debug!(
             target: targets::LOCK,
-            parent: &claim.span(),
+            parent: &claim.reports.span(),
             key = claim.key(),
             fencing_token = claim.fencing_token().get(),
             waited = ?metrics.started_at.elapsed(),
@@ -228,7 +228,7 @@ impl Acquire {
         if self.spec.key.is_shared {
             queue_guard.leave_as_reader();
         } else if self.keys().len() == 1 && claim_guard.claim().origin == Origin::Acquired {
-            let max_expiry = claim_guard.claim().max_expiry();
+            let max_expiry = claim_guard.claim().read(ClaimState::max_expiry);
             queue_guard.leave_as_holder(LocalHolder { max_expiry, counts_before_attempt: seen });
         }
         claim_guard

@@ -1,7 +1,4 @@
 //! The commands that a claim sends to a node, and their possible outcomes.
-//!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. A *round* sends one command to one or more
-//! nodes. A *mark* is a prefix on a released key's value: the key stays and blocks others, but has no owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,6 +22,11 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// Whether the caller supplied the owner token. Only such a lock has an attempt ID.
+    pub(crate) const fn has_chosen_owner(&self) -> bool {
+        !self.attempt_id.is_empty()
+    }
+
     /// The identity for a command that applies to the key regardless of its owner.
     pub(crate) fn without_owner(key: Arc<Key>) -> Self {
         Self { key, owner: OwnerToken::from_stored(b""), attempt_id: AttemptId::EMPTY }
@@ -107,7 +109,7 @@ pub(crate) enum Precedence {
 /// A pub/sub message to the waiters for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
-    /// A lock was released. `release_id` is its fencing token or, if it has none, a hash.
+    /// A lock was released. `release_id` is its fencing token or, for a reader or an unfenced lock, a hash.
     Released { release_id: u64 },
     /// What waiters know about the key may be out of date: it expires earlier than it did, a turn was given up, or a
     /// notice may have been missed. Unlike `Released`, this does not use up a retry of a limited policy.

@@ -1,17 +1,18 @@
 //! What a claim has recorded about one node: commands in flight, the last reply, the node's vote and the progress of
 //! the release.
-//!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes; to *withdraw* it is to give it up. A
-//! *round* sends one command to one or more nodes, and a *vote* is one node's grant. A *touch* is a command that
-//! extends the key or raises its fencing counter. A *heal* is a touch that also recreates a missing key.
 
 use super::{
     command::{Command, ConnectionId, Outcome, Response, TouchMode},
     fencing::CounterStatus,
     options::Origin,
-    tally::NodeRefusal,
+    refusal::NodeRefusal,
 };
 use crate::{error::NodeError, rt::clock::LeaseInstant};
+
+/// Rounds are numbered from here. A query for "this round or later" therefore covers all rounds.
+pub(crate) const FIRST_ROUND: u32 = 1;
+/// The value of a "last round" before there has been one.
+pub(crate) const NO_ROUND: u32 = FIRST_ROUND - 1;
 
 /// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
@@ -102,14 +103,14 @@ impl NodeState {
         self.closed_round < self.sent_round
     }
 
-    /// Whether the node has replied or failed in `round` or later. Round 0 stands for any round.
-    pub(super) fn has_outcome(&self, round: u32) -> bool {
-        self.closed_round >= round.max(1)
+    /// Whether the node has replied or failed in `round` or later.
+    pub(super) const fn has_outcome(&self, round: u32) -> bool {
+        self.closed_round >= round
     }
 
     /// Whether the node confirmed our key in `round` or later. A later failure does not change that.
-    pub(super) fn has_confirmed(&self, round: u32) -> bool {
-        self.confirmed_round >= round.max(1)
+    pub(super) const fn has_confirmed(&self, round: u32) -> bool {
+        self.confirmed_round >= round
     }
 
     /// Whether the node's latest outcome, in `round` or later, is a reply that does not count as a vote: a refusal, or
@@ -243,7 +244,7 @@ impl NodeState {
     pub(super) const fn counter_status(&self) -> CounterStatus {
         match (&self.last_reply, self.vote.token()) {
             (_, Some(token)) if self.is_pending() => CounterStatus::Raising(token),
-            _ if self.is_pending() || self.sent_round == 0 => CounterStatus::Pending,
+            _ if self.is_pending() || self.sent_round == NO_ROUND => CounterStatus::Pending,
             (LastReply::Confirmed, Some(token)) => CounterStatus::Reported(token),
             _ => CounterStatus::Excluded,
         }
@@ -253,7 +254,7 @@ impl NodeState {
     pub(super) fn discard_vote(&mut self) {
         self.vote.valid_until = None;
         self.last_reply = LastReply::Nothing;
-        self.confirmed_round = 0;
+        self.confirmed_round = NO_ROUND;
     }
 
     pub(super) const fn connection_id(&self) -> ConnectionId {
@@ -265,9 +266,15 @@ impl NodeState {
         self.may_have_key || self.in_flight > 0
     }
 
-    /// Whether the node's last reply was a refusal, and no other command can have run after it.
-    pub(super) const fn has_final_refusal(&self) -> bool {
-        self.vote.is_refusal() && self.in_flight == 0 && !self.has_overlapped_commands
+    /// Whether the key may stay on the node unless it is released.
+    ///
+    /// Safety rule 3 (`docs/proofs.md`): a node that may have run a command is skipped only if it refused, no command
+    /// to it is in flight, and no two commands to it were ever in flight together. A node that has not replied may have
+    /// set the key.
+    pub(super) const fn may_keep_key(&self) -> bool {
+        let has_final_refusal =
+            self.vote.is_refusal() && self.in_flight == 0 && !self.has_overlapped_commands;
+        self.may_have_key() && !has_final_refusal
     }
 
     /// Whether a release must still be sent to, or confirmed by, this node.

@@ -1,6 +1,4 @@
 //! The options of a claim besides its key and owner: its origin, its label and its renewal schedule.
-//!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes.
 
 use std::{fmt, sync::Arc, time::Duration};
 

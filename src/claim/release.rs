@@ -1,35 +1,19 @@
-//! Withdrawing and releasing a claim: which nodes need the release, what is sent to them, and what the result is.
-//!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. To *withdraw* a claim is to give it up,
-//! whether or not the lock was ever held. The release is then sent in *rounds*, each to the nodes that still need it.
-//! An *adopted* claim has taken over an existing lock.
-//!
-//! Instead of deleting the key, a release can leave it in place with a [`Mark`]: *kept* until `min_hold` has passed, or
-//! *done* to show that the lock's work has been completed.
+//! The release of a withdrawn claim: what is sent to the nodes that need it, when to retry, and what the result is.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
     mem,
-    task::Waker,
     time::Duration,
 };
 
-use tracing::Span;
-
 use super::{
-    Claim, ClaimState, Wakeups,
     command::{Command, ConnectionId, Identity, KeepMarked, Outcome, ReleaseReply, Response},
-    node_state::{LastReply, NodeState, ReleaseState},
-    options::Origin,
+    node_state::{LastReply, NO_ROUND, NodeState, ReleaseState},
+    state::ClaimState,
+    tally::RoundSummary,
 };
 use crate::{
-    error::{Error, LossReason, Result},
-    metrics,
-    rt::{
-        clock::{self, LeaseInstant},
-        lock,
-    },
-    targets,
+    rt::clock::LeaseInstant,
     types::{PerNode, token::Mark},
 };
 
@@ -44,23 +28,26 @@ pub(super) struct Release {
     round: u32,
     /// Whether the lock was valid when its release began.
     was_valid: bool,
-    /// The lock's fencing token, if it was ever held.
-    token: Option<u64>,
     /// If set, the release leaves the key in place until this time, under this mark.
     marked_until: Option<(LeaseInstant, Mark)>,
     /// Whether a majority has replied, or all nodes that need the release if those are fewer.
     is_confirmed: bool,
-    /// Whether the warning that the release is unconfirmed has been logged.
-    pub(super) has_warned: bool,
-    /// Whether no tokio runtime is left to retry the release.
-    is_orphaned: bool,
 }
 
 impl Release {
-    /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
-    /// inferred from a missing key.
-    const fn marks_done(&self) -> bool {
-        matches!(self.marked_until, Some((_, Mark::Done)))
+    pub(super) const fn new(
+        now: LeaseInstant,
+        was_valid: bool,
+        marked_until: Option<(LeaseInstant, Mark)>,
+    ) -> Self {
+        Self {
+            started_at: now,
+            tries: 0,
+            round: NO_ROUND,
+            was_valid,
+            marked_until,
+            is_confirmed: false,
+        }
     }
 }
 
@@ -73,270 +60,13 @@ pub(crate) struct ReleaseProgress {
     pub(crate) should_check_for_retry: bool,
 }
 
-impl Claim {
-    /// Withdraws the claim and selects the nodes that need a release. Only releases may be sent afterwards. Idempotent.
-    pub(crate) fn withdraw(&self) {
-        let mut state = lock(&self.state);
-        if state.release.is_some() {
-            return;
-        }
-        let now = clock::now();
-        let was_held = state.lease.is_some();
-        let lost = state.check_lost(now);
-        // Closing the manager does not shorten the time that the nodes have granted.
-        let was_valid = state.lease.as_ref().is_some_and(|lease| match lost {
-            Some(LossReason::Closed) => now < lease.valid_until,
-            lost => lost.is_none(),
-        });
-        // A failed adoption must leave the existing lock alone.
-        let is_responsible_for_keys = was_held || self.origin == Origin::Acquired;
-        // Another guard of the lock may have created its key on a node after that node refused this claim.
-        let may_be_shared =
-            was_held && (self.origin == Origin::Adopted || !self.identity.attempt_id.is_empty());
-        for node_state in &mut state.node_states {
-            if is_responsible_for_keys && (may_be_shared || Self::must_release(node_state)) {
-                node_state.release = ReleaseState::Pending;
-            }
-        }
-        let token = state.lease.as_ref().map(|lease| lease.token);
-        let marked_until = state.lease.as_ref().and_then(|lease| lease.keep_until(was_valid, now));
-        let held_for = state.lease.as_mut().map(|lease| {
-            lease.was_withdrawn_before_loss = lost.is_none();
-            now.saturating_duration_since(lease.acquired_at)
-        });
-        state.release = Some(Box::new(Release {
-            started_at: now,
-            tries: 0,
-            round: 0,
-            was_valid,
-            token,
-            marked_until,
-            is_confirmed: false,
-            has_warned: false,
-            is_orphaned: false,
-        }));
-        let (span, is_forgotten) =
-            (mem::replace(&mut state.span, Span::none()), state.is_forgotten);
-        drop(state);
-        if let Some(held_for) = held_for {
-            metrics::record_hold_ended(self.label, held_for);
-            if !is_forgotten {
-                let key = self.key();
-                tracing::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
-            }
-        }
-        drop(span);
-        self.changed.notify_waiters();
-    }
-
-    /// Withdraws the claim without a release, so the key stays. Unlike after a plain `withdraw`, the touch (touch.lua)
-    /// that sets the lock's state to *held* may still be sent; see `Command::is_mark_held_command`.
-    pub(crate) fn forget(&self) {
-        lock(&self.state).is_forgotten = true;
-        self.withdraw();
-    }
-
-    /// Records that the attempt failed. Its release is then not published; otherwise, each waiter's failed attempt
-    /// would wake the other waiters, over and over.
-    pub(crate) fn mark_attempt_failed(&self) {
-        lock(&self.state).attempt_failed = true;
-    }
-
-    /// Whether the claim has been given up, so that its release has begun or it was forgotten.
-    pub(crate) fn is_withdrawn(&self) -> bool {
-        lock(&self.state).release.is_some()
-    }
-
-    /// Records that no further release will be sent, and wakes the tasks that wait for the release.
-    pub(crate) fn finish(&self) {
-        let mut state = lock(&self.state);
-        state.is_finished = true;
-        let waiters = state.take_ready_wakers();
-        drop(state);
-        waiters.into_iter().for_each(Waker::wake);
-    }
-
-    /// Whether the claim needs no further cleanup, even if one of its commands is still in flight: its release has
-    /// ended, or every TTL that it may have set has passed.
-    pub(crate) fn is_finished(&self, now: LeaseInstant) -> bool {
-        let state = lock(&self.state);
-        state.is_finished || now >= state.max_expiry
-    }
-
-    /// Whether a node may hold a key that this claim must delete.
-    ///
-    /// Safety rule 3 (`docs/proofs.md`): a node that may have run a command is skipped only if it refused, no command
-    /// to it is in flight, and no two commands to it were ever in flight together. A node that has not replied may have
-    /// set the key.
-    const fn must_release(node_state: &NodeState) -> bool {
-        node_state.may_have_key() && !node_state.has_final_refusal()
-    }
-
-    /// For assertions: whether the claim is withdrawn and must clean up its keys, but sends no release to `node`.
-    ///
-    /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
-    /// every earlier command into account, and `begin_send` refuses later ones.
-    pub(super) fn skips_release_on(&self, state: &ClaimState, node: usize) -> bool {
-        let is_responsible_for_keys = state.lease.is_some() || self.origin == Origin::Acquired;
-        let must_clean_up =
-            state.release.is_some() && is_responsible_for_keys && !state.is_forgotten;
-        must_clean_up && state.node_states[node].release == ReleaseState::NotNeeded
-    }
-
-    /// Starts a release round of a withdrawn claim. Returns the round and the nodes to send the release to.
-    pub(crate) fn begin_release_round(&self) -> (u32, PerNode<usize>) {
-        let mut state = lock(&self.state);
-        debug_assert!(state.release.is_some(), "a claim is withdrawn before it is released");
-        state.latest_round += 1;
-        let round = state.latest_round;
-        if let Some(release) = &mut state.release {
-            release.round = round;
-            release.tries += 1;
-        }
-        let mut nodes = PerNode::new();
-        for (node, node_state) in state.node_states.iter_mut().enumerate() {
-            if node_state.needs_release() {
-                node_state.open_round(round);
-                nodes.push(node);
-            }
-        }
-        (round, nodes)
-    }
-
-    /// The nodes that may still hold the key, once the claim is withdrawn.
-    pub(crate) fn nodes_to_release(&self) -> PerNode<usize> {
-        let state = lock(&self.state);
-        let pending = state
-            .node_states
-            .iter()
-            .enumerate()
-            .filter(|(_, node_state)| node_state.needs_release());
-        pending.map(|(node, _)| node).collect()
-    }
-
-    /// The command that releases the lock on a node, or deletes the key of a failed attempt.
-    ///
-    /// By the time that the command arrives, the same owner may have a new lock on the key. The attempt ID keeps the
-    /// command from deleting that new lock.
-    pub(crate) fn release_command(&self) -> Command {
-        let state = lock(&self.state);
-        let release_id = self.published_release_id(&state);
-        let keep_marked = state.marked_until().map(|(until, mark)| {
-            let duration = until.saturating_duration_since(clock::now());
-            KeepMarked { duration, mark }
-        });
-        Command::Release {
-            release_id,
-            keep_marked: keep_marked.filter(|keep_marked| !keep_marked.duration.is_zero()),
-        }
-    }
-
-    /// The ID under which the release is published, or `None` if it is not published.
-    fn published_release_id(&self, state: &ClaimState) -> Option<u64> {
-        match &state.lease {
-            Some(lease) => Some(self.make_release_id(lease.token)),
-            None if state.attempt_failed => None,
-            // This attempt was cancelled, but its key may have blocked a waiter, which now waits for the release.
-            None => Some(self.make_release_id(0)),
-        }
-    }
-
-    /// Builds the ID that distinguishes this release from others of the same key. That is the fencing token, unless
-    /// there is none or it is a reader's, which other readers may have too.
-    fn make_release_id(&self, token: u64) -> u64 {
-        if token > 0 && !self.identity.key.is_shared {
-            token
-        } else {
-            hashed_release_id(&self.identity)
-        }
-    }
-
-    /// Makes the release mark the key as done for the duration `done_for`, unless the lock is lost by then.
-    pub(crate) fn set_done_for(&self, done_for: Duration) {
-        if let Some(lease) = &mut lock(&self.state).lease {
-            lease.done_for = Some(done_for);
-        }
-    }
-
-    /// Whether the release marks the key as done.
-    pub(crate) fn marks_done(&self) -> bool {
-        matches!(lock(&self.state).marked_until(), Some((_, Mark::Done)))
-    }
-
-    /// Requires another release on `node`, because a command may have set the key after the last one: a cluster has
-    /// resent it, or the *undo* has failed, which is a copy of the release on a replaced connection.
-    pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
-        Wakeups {
-            release_progress: lock(&self.state).require_release_retry(node),
-            ..Wakeups::default()
-        }
-    }
-
-    /// The result of the release, or `None` if the replies so far do not decide it.
-    pub(crate) fn release_result(&self) -> Option<Result<()>> {
-        let was_still_ours = lock(&self.state).release_result()?;
-        Some(if was_still_ours {
-            Ok(())
-        } else {
-            Err(Error::NotHeld { key: self.key().to_owned() })
-        })
-    }
-
-    /// The error for a release that no majority confirmed.
-    pub(crate) fn release_error(&self) -> Error {
-        lock(&self.state).release_summary().into_error(self.key())
-    }
-
-    /// Whether a majority has replied to the release, or all nodes that need it if those are fewer.
-    pub(crate) fn is_release_confirmed(&self) -> bool {
-        lock(&self.state).release.as_ref().is_some_and(|release| release.is_confirmed)
-    }
-
-    /// The number of release rounds so far, and the time of the withdrawal.
-    pub(crate) fn release_tries_and_start(&self) -> (u32, LeaseInstant) {
-        let state = lock(&self.state);
-        state
-            .release
-            .as_ref()
-            .map_or((0, state.max_expiry), |release| (release.tries, release.started_at))
-    }
-
-    /// Records that no runtime is left to retry the release. Returns `true` the first time, if the lock was held and
-    /// its release is unconfirmed.
-    pub(crate) fn mark_orphaned(&self) -> bool {
-        let mut state = lock(&self.state);
-        let was_held = state.lease.is_some();
-        match &mut state.release {
-            Some(release) if was_held && !release.is_confirmed => {
-                !mem::replace(&mut release.is_orphaned, true)
-            }
-            _ => false,
-        }
-    }
-
-    /// Logs a warning that the release is not confirmed. Only the first call has an effect.
-    pub(crate) fn warn_unreleased(&self) {
-        let mut state = lock(&self.state);
-        let errors = state.release_summary().errors;
-        let Some(release) = &mut state.release else { return };
-        if mem::replace(&mut release.has_warned, true) {
-            return;
-        }
-        // The metric counts only locks that were held, not failed attempts.
-        let was_held = release.token.is_some();
-        drop(state);
-        if was_held {
-            metrics::record_release_failure(self.label);
-        }
-        let error = errors.first().map(|error| error as &dyn std::error::Error);
-        tracing::warn!(
-            target: targets::LOCK,
-            key = self.key(),
-            label = self.label,
-            error,
-            "release not confirmed; retrying until the TTL of the lock is over"
-        );
-    }
+/// What follows a release round. See [`ClaimState::is_release_confirmed`] for `is_confirmed`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReleaseStep {
+    /// No node can still have the key.
+    Settle { is_confirmed: bool },
+    /// A node needs the release again, after `tries` rounds in the time `elapsed`.
+    Retry { is_confirmed: bool, tries: u32, elapsed: Duration },
 }
 
 /// The release ID of a lock without a unique fencing token: a hash of owner token and attempt ID. Its top bit is set, so
@@ -349,6 +79,101 @@ pub(crate) fn hashed_release_id(identity: &Identity) -> u64 {
 }
 
 impl ClaimState {
+    /// Records that the attempt failed. Its release is then not published; otherwise, each waiter's failed attempt
+    /// would wake the other waiters, over and over.
+    pub(crate) const fn mark_attempt_failed(&mut self) {
+        self.attempt_failed = true;
+    }
+
+    /// Starts a release round of a withdrawn claim. Returns the round and the nodes to send the release to.
+    pub(crate) fn begin_release_round(&mut self) -> (u32, PerNode<usize>) {
+        debug_assert!(self.release.is_some(), "a claim is withdrawn before it is released");
+        self.latest_round += 1;
+        let round = self.latest_round;
+        if let Some(release) = &mut self.release {
+            release.round = round;
+            release.tries += 1;
+        }
+        let nodes = self.nodes_to_release();
+        nodes.iter().for_each(|node| self.node_states[*node].open_round(round));
+        (round, nodes)
+    }
+
+    /// The nodes that may still hold the key, once the claim is withdrawn.
+    pub(crate) fn nodes_to_release(&self) -> PerNode<usize> {
+        let pending = self
+            .node_states
+            .iter()
+            .enumerate()
+            .filter(|(_, node_state)| node_state.needs_release());
+        pending.map(|(node, _)| node).collect()
+    }
+
+    /// The command that releases the lock on a node, or deletes the key of a failed attempt.
+    ///
+    /// By the time that the command arrives, the same owner may have a new lock on the key. The attempt ID keeps the
+    /// command from deleting that new lock.
+    pub(super) fn release_command(&self, identity: &Identity, now: LeaseInstant) -> Command {
+        let keep_marked = self.marked_until().map(|(until, mark)| KeepMarked {
+            duration: until.saturating_duration_since(now),
+            mark,
+        });
+        Command::Release {
+            release_id: self.published_release_id(identity),
+            keep_marked: keep_marked.filter(|keep_marked| !keep_marked.duration.is_zero()),
+        }
+    }
+
+    /// The ID that distinguishes this release from others of the same key, or `None` if it is not published.
+    fn published_release_id(&self, identity: &Identity) -> Option<u64> {
+        match self.token() {
+            // Other readers may have the same fencing token.
+            Some(token) if token > 0 && !identity.key.is_shared => Some(token),
+            None if self.attempt_failed => None,
+            // The key of a cancelled attempt may also have blocked a waiter, which now waits for the release.
+            _ => Some(hashed_release_id(identity)),
+        }
+    }
+
+    /// What to do once a release round is over.
+    pub(crate) fn next_release_step(&self, now: LeaseInstant) -> ReleaseStep {
+        let is_confirmed = self.is_release_confirmed();
+        let is_needed = self.node_states.iter().any(NodeState::needs_release);
+        match &self.release {
+            Some(release) if is_needed && now < self.max_expiry => {
+                let elapsed = now.saturating_duration_since(release.started_at);
+                ReleaseStep::Retry { is_confirmed, tries: release.tries, elapsed }
+            }
+            _ => ReleaseStep::Settle { is_confirmed },
+        }
+    }
+
+    /// The number of release rounds so far.
+    pub(crate) fn release_tries(&self) -> u32 {
+        self.release.as_ref().map_or(0, |release| release.tries)
+    }
+
+    /// Whether a majority has replied to the release, or all nodes that need it if those are fewer.
+    pub(crate) fn is_release_confirmed(&self) -> bool {
+        self.release.as_ref().is_some_and(|release| release.is_confirmed)
+    }
+
+    /// Whether the lock was held and has been withdrawn, but its release is not confirmed.
+    pub(crate) fn is_unreleased_lock(&self) -> bool {
+        self.lease.is_some() && self.release.as_ref().is_some_and(|release| !release.is_confirmed)
+    }
+
+    /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
+    /// inferred from a missing key.
+    pub(crate) fn marks_done(&self) -> bool {
+        matches!(self.marked_until(), Some((_, Mark::Done)))
+    }
+
+    /// Upper bound on when the key expires on any node.
+    pub(crate) const fn max_expiry(&self) -> LeaseInstant {
+        self.max_expiry
+    }
+
     fn marked_until(&self) -> Option<(LeaseInstant, Mark)> {
         self.release.as_ref()?.marked_until
     }
@@ -360,6 +185,7 @@ impl ClaimState {
         round: u32,
         outcome: Outcome,
         connection_id: ConnectionId,
+        now: LeaseInstant,
     ) -> ReleaseProgress {
         let reply = match outcome.into_result() {
             Ok(response) => {
@@ -367,7 +193,7 @@ impl ClaimState {
                     Response::Released(release_reply) => release_reply,
                     _ => ReleaseReply::NotOurs { counter: 0 },
                 };
-                let was_deleted = self.was_deleted(node, release_reply, connection_id);
+                let was_deleted = self.was_deleted(node, release_reply, connection_id, now);
                 let release_state =
                     if was_deleted { ReleaseState::Deleted } else { ReleaseState::NotOurs };
                 self.set_release_state(node, round, release_state);
@@ -407,25 +233,25 @@ impl ClaimState {
         node: usize,
         release_reply: ReleaseReply,
         connection_id: ConnectionId,
+        now: LeaseInstant,
     ) -> bool {
         let Some(release) = &self.release else { return false };
         let node_state = &self.node_states[node];
-        let is_still_valid =
-            || self.lease.as_ref().is_some_and(|lease| clock::now() < lease.valid_until);
+        let is_still_valid = || self.lease.as_ref().is_some_and(|lease| now < lease.valid_until);
         let counter = match release_reply {
             ReleaseReply::Deleted => return true,
             ReleaseReply::Gone { counter } => counter,
             ReleaseReply::NotOurs { counter } if is_still_valid() => counter,
             ReleaseReply::NotOurs { .. } => return false,
         };
-        let node_data_survived = match release.token {
+        let node_data_survived = match self.token() {
             Some(0) => {
                 connection_id.is_single_server && connection_id == node_state.connection_id()
             }
             token => token.is_some_and(|token| counter >= token),
         };
         let is_retry = node_state.release == ReleaseState::Unconfirmed;
-        release.was_valid && is_retry && node_data_survived && !release.marks_done()
+        release.was_valid && is_retry && node_data_survived && !self.marks_done()
     }
 
     /// Requires another release on `node`. A command failed there with an unknown result, and may have run after the
@@ -456,7 +282,7 @@ impl ClaimState {
     }
 
     /// Whether the lock was still ours when it was released, or `None` if the replies so far do not decide it.
-    pub(super) fn release_result(&self) -> Option<bool> {
+    pub(crate) fn release_result(&self) -> Option<bool> {
         let release = self.release.as_ref()?;
         let count_in =
             |release_state| self.count_nodes(|node_state| node_state.release == release_state);
@@ -474,20 +300,20 @@ impl ClaimState {
         // if the lock was still valid when it was withdrawn.
         let is_decided = count_in(ReleaseState::Pending) == 0
             && deleted_count + not_ours_count >= self.majority_size
-            && !release.marks_done();
+            && !self.marks_done();
         is_decided.then_some(release.was_valid)
     }
 
     /// How many nodes replied to the release, and the errors of the others.
-    fn release_summary(&self) -> super::tally::RoundSummary {
+    pub(crate) fn release_summary(&self) -> RoundSummary {
         let failed_nodes = self
             .node_states
             .iter()
             .filter(|node_state| node_state.release == ReleaseState::Unconfirmed);
-        let marks_done = self.release.as_ref().is_some_and(|release| release.marks_done());
+        let marks_done = self.marks_done();
         let count_in =
             |release_state| self.count_nodes(|node_state| node_state.release == release_state);
-        super::tally::RoundSummary {
+        RoundSummary {
             needed: self.majority_size,
             // When marking the key as done, only nodes that set the mark count.
             reached: count_in(ReleaseState::Deleted)

@@ -1,8 +1,7 @@
-//! Whether a lock is renewed, and which timers the background task has for it.
+//! Whether a lock is renewed, when and for how long, and which timers the background task has for it.
 //!
-//! A *claim* is one attempt to acquire a lock, and the lock that it becomes. Renewal can be started and stopped from
-//! any thread, while the timers belong to the background task. A lock must have exactly one renewal timer while it is
-//! renewed, so both sides record their steps here, under the claim's mutex:
+//! Renewal can be started and stopped from any thread, while the timers belong to the background task. A lock must have exactly one renewal timer while it is
+//! renewed, so both sides record their steps here, under one mutex:
 //!
 //! ```text
 //! Unset ──request_renewal_timer──▶ Requested ──take_missing_timers──▶ Set ──unschedule_if_stopped──▶ Unset
@@ -11,10 +10,21 @@
 //! Stopping only changes the mode. The task discards the timer when it fires, so a start before then reuses it, and a
 //! start after that requests a new one. A new background task has no timers, so it begins with `reset_timers`.
 
-use std::{mem, sync::Arc};
+use std::{
+    mem,
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
 
-use super::{Claim, options::RenewalConfig};
-use crate::rt::{clock, lock};
+use super::{
+    Claim,
+    lease::{Lease, Status},
+    options::RenewalConfig,
+};
+use crate::{
+    rt::{clock::LeaseInstant, lock},
+    types::validity::ClockDrift,
+};
 
 /// Whether a lock is renewed in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +46,21 @@ enum RenewalTimer {
     Set,
 }
 
+/// The renewal schedule of one claim.
 #[derive(Debug)]
-pub(super) struct Schedule {
-    pub(super) mode: RenewalMode,
+pub(crate) struct Schedule {
+    /// Unset until the request or the first start of renewal provides the settings.
+    config: OnceLock<Arc<RenewalConfig>>,
+    state: Mutex<ScheduleState>,
+}
+
+#[derive(Debug)]
+struct ScheduleState {
+    mode: RenewalMode,
     renewal_timer: RenewalTimer,
     has_deadline_timer: bool,
+    /// Whether `max_hold` has ended automatic renewal, which is permanent.
+    has_reached_max_hold: bool,
 }
 
 /// The timers that the background task must create for a lock.
@@ -51,84 +71,199 @@ pub(crate) struct MissingTimers {
 }
 
 impl Schedule {
-    pub(super) fn new(renewal: Option<&RenewalConfig>) -> Self {
-        let is_automatic = renewal.is_some_and(|renewal| renewal.is_automatic);
-        let mode = if is_automatic { RenewalMode::On } else { RenewalMode::Off };
-        Self { mode, renewal_timer: RenewalTimer::Unset, has_deadline_timer: false }
+    pub(super) fn new(config: Option<Arc<RenewalConfig>>) -> Self {
+        let is_automatic = config.as_ref().is_some_and(|config| config.is_automatic);
+        let state = ScheduleState {
+            mode: if is_automatic { RenewalMode::On } else { RenewalMode::Off },
+            renewal_timer: RenewalTimer::Unset,
+            has_deadline_timer: false,
+            has_reached_max_hold: false,
+        };
+        Self { config: config.map(OnceLock::from).unwrap_or_default(), state: Mutex::new(state) }
     }
-}
 
-impl Claim {
-    pub(crate) fn renewal_mode(&self) -> RenewalMode {
-        lock(&self.state).schedule.mode
+    /// The renewal settings, if there are any. [`mode`](Self::mode) says whether they are in use.
+    pub(crate) fn config(&self) -> Option<&RenewalConfig> {
+        self.config.get().map(|config| &**config)
     }
 
-    /// Sets the renewal settings, unless the claim already has some, and turns renewal on if they are automatic.
-    pub(crate) fn configure_renewal(&self, renewal: Arc<RenewalConfig>) {
-        if self.renewal.get_or_init(|| renewal).is_automatic {
-            lock(&self.state).schedule.mode = RenewalMode::On;
+    pub(crate) fn mode(&self) -> RenewalMode {
+        lock(&self.state).mode
+    }
+
+    /// Sets the renewal settings, unless there already are some, and turns renewal on if they are automatic.
+    pub(crate) fn configure(&self, config: Arc<RenewalConfig>) {
+        if self.config.get_or_init(|| config).is_automatic {
+            lock(&self.state).mode = RenewalMode::On;
         }
     }
 
-    /// Turns renewal on, with the default settings if the claim has none. Has no effect on a lost lock.
-    pub(crate) fn start_renewal(&self) {
-        self.renewal.get_or_init(|| RenewalConfig::new().into());
-        let mut state = lock(&self.state);
-        if state.check_lost(clock::now()).is_none() {
-            state.schedule.mode = RenewalMode::On;
+    /// Turns renewal on, with the default settings if there are none. Has no effect on a lost lock.
+    pub(crate) fn start(&self, status: Status) {
+        self.config.get_or_init(|| RenewalConfig::new().into());
+        if status.loss().is_none() {
+            lock(&self.state).mode = RenewalMode::On;
         }
     }
 
     /// Stops renewal. Has no effect on a lost lock, so that the stop is not logged as the cause of an earlier loss.
-    pub(crate) fn stop_renewal(&self) {
+    pub(crate) fn stop(&self, status: Status) {
         let mut state = lock(&self.state);
-        if state.schedule.mode == RenewalMode::On && state.check_lost(clock::now()).is_none() {
-            state.schedule.mode = RenewalMode::Stopped;
+        if state.mode == RenewalMode::On && status.loss().is_none() {
+            state.mode = RenewalMode::Stopped;
         }
     }
 
     /// Returns whether the caller must send the claim to the background task: renewal is on, and its timer is neither
     /// set nor already requested.
     pub(crate) fn request_renewal_timer(&self) -> bool {
-        let schedule = &mut lock(&self.state).schedule;
-        let is_needed =
-            schedule.mode == RenewalMode::On && schedule.renewal_timer == RenewalTimer::Unset;
+        let mut state = lock(&self.state);
+        let is_needed = state.mode == RenewalMode::On && state.renewal_timer == RenewalTimer::Unset;
         if is_needed {
-            schedule.renewal_timer = RenewalTimer::Requested;
+            state.renewal_timer = RenewalTimer::Requested;
         }
         is_needed
     }
 
     /// Returns the timers that the background task does not have yet, and records that it has them from now on.
     pub(crate) fn take_missing_timers(&self) -> MissingTimers {
-        let schedule = &mut lock(&self.state).schedule;
-        let renewal_timer = mem::replace(&mut schedule.renewal_timer, RenewalTimer::Set);
-        let had_deadline_timer = mem::replace(&mut schedule.has_deadline_timer, true);
+        let mut state = lock(&self.state);
+        let renewal_timer = mem::replace(&mut state.renewal_timer, RenewalTimer::Set);
+        let had_deadline_timer = mem::replace(&mut state.has_deadline_timer, true);
         MissingTimers { renewal: renewal_timer != RenewalTimer::Set, deadline: !had_deadline_timer }
     }
 
     /// Called when a renewal is due. Returns `true` if renewal is stopped, and the timer must therefore be discarded.
     pub(crate) fn unschedule_if_stopped(&self) -> bool {
         let mut state = lock(&self.state);
-        let is_stopped = state.schedule.mode == RenewalMode::Stopped;
+        let is_stopped = state.mode == RenewalMode::Stopped;
         if is_stopped {
-            state.schedule.renewal_timer = RenewalTimer::Unset;
-            // These would be out of date at the next start.
-            state.renewal_failures = None;
+            state.renewal_timer = RenewalTimer::Unset;
         }
         is_stopped
     }
 
-    /// Records that the timers ended with the previous background task. Returns whether the caller must send the claim
-    /// to the new one.
+    /// Records that the timers of a held or lost lock ended with the previous background task. Returns whether the
+    /// caller must send the claim to the new one.
     pub(crate) fn reset_timers(&self) -> bool {
         let mut state = lock(&self.state);
-        let is_held = state.lease.is_some() && state.release.is_none();
-        let is_needed = is_held && state.schedule.mode != RenewalMode::Off;
+        let is_needed = state.mode != RenewalMode::Off;
         if is_needed {
-            state.schedule.renewal_timer = RenewalTimer::Requested;
-            state.schedule.has_deadline_timer = false;
+            state.renewal_timer = RenewalTimer::Requested;
+            state.has_deadline_timer = false;
         }
         is_needed
+    }
+
+    pub(crate) fn has_reached_max_hold(&self) -> bool {
+        lock(&self.state).has_reached_max_hold
+    }
+
+    /// Ends automatic renewal permanently. Returns `true` the first time.
+    pub(crate) fn mark_max_hold_reached(&self) -> bool {
+        !mem::replace(&mut lock(&self.state).has_reached_max_hold, true)
+    }
+}
+
+/// Parameters of the next renewal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extension {
+    pub(crate) ttl: Duration,
+    /// Whether this extension reaches `max_hold`, so that no other follows.
+    pub(crate) is_last: bool,
+}
+
+impl Extension {
+    /// If this is the last extension, shortens it by the `delay` in sending it, so that the lock ends by `max_hold`.
+    pub(crate) fn adjust_for_delay(&mut self, delay: Duration) {
+        if self.is_last {
+            self.ttl = self.ttl.saturating_sub(delay);
+        }
+    }
+}
+
+/// When the next renewal of `claim` is due under `config`.
+pub(crate) fn renewal_due_at(
+    claim: &Claim,
+    config: &RenewalConfig,
+    now: LeaseInstant,
+) -> Option<LeaseInstant> {
+    let (lease, drift) = lease_and_drift(claim)?;
+    let ttl = lease.renewal_ttl();
+    let validity = drift.usable_ttl(ttl);
+    // Count from when the last extension was sent. Its reply may have arrived much later.
+    let extended_at = lease.valid_until.checked_sub(validity)?.min(now);
+    Some(config.next_due(extended_at, ttl, validity))
+}
+
+/// The extension for a renewal of `claim` at `now`, or `None` if `max_hold` allows no further extension.
+pub(crate) fn next_extension(claim: &Claim, now: LeaseInstant) -> Option<Extension> {
+    let (lease, drift) = lease_and_drift(claim)?;
+    match claim.schedule.config().and_then(|config| config.max_hold) {
+        None => Some(Extension { ttl: lease.renewal_ttl(), is_last: false }),
+        Some(_) if claim.schedule.has_reached_max_hold() => None,
+        Some(max_hold) => capped_extension(&lease, now, max_hold, drift),
+    }
+}
+
+fn lease_and_drift(claim: &Claim) -> Option<(Lease, ClockDrift)> {
+    claim.read(|state| Some((state.lease.clone()?, state.drift)))
+}
+
+/// The extension to send at `now`, capped so that the lock ends by `max_hold`. Returns `None` if this is the last
+/// extension and it would not move the deadline.
+fn capped_extension(
+    lease: &Lease,
+    now: LeaseInstant,
+    max_hold: Duration,
+    drift: ClockDrift,
+) -> Option<Extension> {
+    let remaining = max_hold.saturating_sub(now.saturating_duration_since(lease.acquired_at));
+    let ttl = lease.renewal_ttl();
+    let extension = Extension { ttl: ttl.min(remaining), is_last: remaining <= ttl };
+    let extends_validity = drift.deadline(now, extension.ttl) > lease.valid_until;
+    (extends_validity || !extension.is_last).then_some(extension)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::claim::lease::tests::{SECOND, drift, lease};
+
+    #[test]
+    fn last_extension_is_skipped_if_deadline_would_not_move() {
+        let (lease, acquired_at) = lease();
+        assert!(capped_extension(&lease, acquired_at, 10 * SECOND, drift()).is_none());
+        assert!(capped_extension(&lease, acquired_at + SECOND, 11 * SECOND, drift()).is_some());
+    }
+
+    /// After a long `extend` and a short one, the next renewal is due long before expiry and does not move the deadline.
+    /// It must still be sent.
+    #[test]
+    fn only_last_extension_must_move_deadline() {
+        let acquired_at = lease().1;
+        let lease = Lease::new(7, SECOND, acquired_at, acquired_at + 9 * SECOND);
+        assert!(capped_extension(&lease, acquired_at, 60 * SECOND, drift()).is_some());
+        assert!(capped_extension(&lease, acquired_at, SECOND, drift()).is_none());
+    }
+
+    #[test]
+    fn extension_reaching_max_hold_is_last() {
+        let (lease, acquired_at) = lease();
+        let last = |now| {
+            capped_extension(&lease, now, 20 * SECOND, drift()).map(|it| (it.ttl, it.is_last))
+        };
+        assert_eq!(last(acquired_at + 9 * SECOND), Some((10 * SECOND, false)));
+        assert_eq!(last(acquired_at + 10 * SECOND), Some((10 * SECOND, true)));
+        assert_eq!(last(acquired_at + 12 * SECOND), Some((8 * SECOND, true)));
+    }
+
+    #[test]
+    fn delay_shortens_only_last_extension() {
+        for (is_last, ttl) in [(true, 8 * SECOND), (false, 10 * SECOND)] {
+            let mut extension = Extension { ttl: 10 * SECOND, is_last };
+            extension.adjust_for_delay(2 * SECOND);
+            assert_eq!(extension.ttl, ttl);
+        }
     }
 }

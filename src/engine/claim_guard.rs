@@ -12,7 +12,7 @@ use tracing::Span;
 
 use super::{Engine, events::warn_unreported_loss, heal};
 use crate::{
-    claim::{Claim, command::Identity, options::ClaimOptions, wait::Condition},
+    claim::{Claim, ClaimState, command::Identity, options::ClaimOptions, wait::Condition},
     error::{Error, Result},
     rt::clock::{self, LeaseInstant},
     targets,
@@ -120,14 +120,15 @@ impl ClaimGuard {
         );
         // Above the debug level, the warning about a loss must still appear in the caller's span.
         let span = if span.is_disabled() { caller_span.clone() } else { span };
-        if !claim.try_hold(token, ttl, span) {
+        claim.reports.set_span(span);
+        if !claim.try_hold(token, ttl) {
             let key = claim.key().to_owned();
             let elapsed = clock::now() - started;
             return Err(Error::ValidityExpired { key, ttl, elapsed });
         }
         // Checked after `try_hold`: either `close` sees the held lock, or this check sees that the manager is closed.
         self.engine.check_open()?;
-        if claim.begin_healing() {
+        if claim.update(ClaimState::begin_healing) {
             heal::spawn(&self.engine.quorum, claim, &self.engine.settings.background);
         }
         self.engine.schedule_renewal(claim);
@@ -150,7 +151,11 @@ impl ClaimGuard {
         engine.release(&claim);
         // The timeout needs no handling here: `release_result` then returns `None`, which becomes an error below.
         let _in_time = engine.with_release_timeout(claim.wait(Condition::ReleaseDecided)).await;
-        claim.release_result().unwrap_or_else(|| Err(claim.release_error()))
+        claim.read(|state| match state.release_result() {
+            Some(true) => Ok(()),
+            Some(false) => Err(Error::NotHeld { key: claim.key().to_owned() }),
+            None => Err(state.release_summary().into_error(claim.key())),
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::{Engine, heal::heal_after};
 use crate::{
-    claim::{Claim, command::TouchMode, wait::Condition},
+    claim::{Claim, command::TouchMode, lease::Status, wait::Condition},
     error::{Error, LossReason, Result},
     rt::clock,
     targets,
@@ -25,7 +25,7 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
     loop {
         match extend_once(engine, claim, ttl).await {
             Err(error) if error.is_unavailable() => {
-                let Ok(valid_until) = claim.check_valid() else { return Err(error) };
+                let Ok(valid_until) = claim.status().validity() else { return Err(error) };
                 tracing::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
                 outage_error = Some(error);
                 let remaining = valid_until.saturating_duration_since(clock::now());
@@ -35,7 +35,9 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
             }
             // The lock expired rather than being taken, either between two rounds or during the last one. If an earlier
             // round failed because of an outage, report the outage as the cause.
-            Err(error) if error.is_not_held() && !claim.is_taken() => {
+            Err(error)
+                if error.is_not_held() && claim.status() != Status::Lost(LossReason::Taken) =>
+            {
                 return Err(outage_error.unwrap_or(error));
             }
             result => return result,
@@ -76,20 +78,21 @@ pub(crate) async fn extend_once(
     match check_held(claim) {
         // The lock expired before a majority replied. Fall through to report which nodes were slow or unreachable.
         Err(Error::NotHeld { .. })
-            if summary.reached < quorum.majority_size() && !claim.is_taken() => {}
+            if summary.reached < quorum.majority_size()
+                && claim.status() != Status::Lost(LossReason::Taken) => {}
         check_result => check_result?,
     }
     if !is_confirmed {
         return Err(summary.into_error(claim.key()));
     }
-    claim.set_ttl(ttl);
-    tracing::debug!(target: targets::LOCK, parent: &claim.span(), key = claim.key(), ?ttl, "lock extended");
+    claim.update_lease(|lease| lease.ttl = ttl);
+    tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key = claim.key(), ?ttl, "lock extended");
     Ok(())
 }
 
 /// Fails with `Closed` or `NotHeld` unless the lock is still valid.
 pub(super) fn check_held(claim: &Claim) -> Result<()> {
-    match claim.check_valid() {
+    match claim.status().validity() {
         Ok(_) => Ok(()),
         Err(LossReason::Closed) => Err(Error::Closed),
         Err(LossReason::Expired | LossReason::Taken | LossReason::Released) => {

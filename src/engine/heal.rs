@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::quorum::Quorum;
 use crate::{
-    claim::{Claim, command::TouchMode, schedule::RenewalMode, wait::Condition},
+    claim::{Claim, ClaimState, command::TouchMode, schedule::RenewalMode, wait::Condition},
     rt::{self, background::Background, clock, random},
     targets,
     types::{PerNode, backoff::Backoff},
@@ -28,7 +28,7 @@ pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other
     // locks, the background task's runtime may be the idle one.
     let task_runtime =
-        background.task_runtime().filter(|_| claim.renewal_mode() == RenewalMode::On);
+        background.task_runtime().filter(|_| claim.schedule.mode() == RenewalMode::On);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
         rt::spawn(&runtime, task.run());
     }
@@ -47,7 +47,7 @@ impl HealTask {
         let Self { quorum, claim, has_ended } = &mut self;
         for pass in 0..MAX_PASSES {
             sleep(BACKOFF.jittered_delay(pass, random::unit())).await;
-            if !claim.continue_healing() {
+            if !claim.update(ClaimState::continue_healing) {
                 *has_ended = true;
                 return;
             }
@@ -55,7 +55,7 @@ impl HealTask {
             // the later passes too.
             let nodes = match pass {
                 0 => (0..quorum.node_count()).collect(),
-                _ => claim.responsive_nodes(),
+                _ => claim.read(ClaimState::responsive_nodes),
             };
             if let Some(round) = touch(quorum, claim, nodes, TouchMode::Extend).await {
                 heal_after(quorum, claim, round).await;
@@ -67,14 +67,14 @@ impl HealTask {
 impl Drop for HealTask {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.claim.end_healing();
+            self.claim.update(|state, _| state.end_healing());
         }
     }
 }
 
 /// Heals the nodes that the extends of `round` allow, and waits for their replies.
 pub(super) async fn heal_after(quorum: &Quorum, claim: &Arc<Claim>, round: u32) {
-    let nodes = claim.take_nodes_to_heal(round);
+    let nodes = claim.update(|state, now| state.take_nodes_to_heal(round, now));
     let Some(round) = touch(quorum, claim, nodes.clone(), TouchMode::Heal).await else { return };
     for node in
         nodes.into_iter().filter(|node| claim.read(|state| state.has_key_since(*node, round)))
@@ -94,8 +94,8 @@ async fn touch(
     mode: TouchMode,
 ) -> Option<u32> {
     let sent_at = clock::now();
-    let remaining = claim.check_valid().ok()?.saturating_duration_since(sent_at);
-    let ttl = claim.heal_ttl(sent_at).filter(|_| !nodes.is_empty())?;
+    let remaining = claim.status().validity().ok()?.saturating_duration_since(sent_at);
+    let ttl = claim.read(|state| state.heal_ttl(sent_at)).filter(|_| !nodes.is_empty())?;
     let command = claim.touch_command(ttl, mode);
     let round = quorum.send_round(claim, nodes.iter().copied(), command, sent_at);
     let deadline = Instant::now() + remaining / 2;

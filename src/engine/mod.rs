@@ -107,7 +107,7 @@ impl Engine {
         if !self.has_runtime() {
             return Err(no_runtime_error());
         }
-        claim.start_renewal();
+        claim.schedule.start(claim.status());
         self.schedule_renewal(claim);
         self.settings.background.displace_woken_task();
         // The lock may have been lost since the first check.
@@ -117,7 +117,7 @@ impl Engine {
     /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if renewal is not
     /// on, or if the task already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
-        if !claim.request_renewal_timer() {
+        if !claim.schedule.request_renewal_timer() {
             return;
         }
         if !self.send_to_task(claim) {

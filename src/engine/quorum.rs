@@ -26,7 +26,7 @@ use crate::{
         client::{Callbacks, NodeClient, NodeSubscription},
         subscriber::OnNotice,
     },
-    rt::clock::LeaseInstant,
+    rt::clock::{self, LeaseInstant},
     rt::timeout::timeout_with_tick,
     types::{key::Key, settings::Settings, validity::majority_size},
 };
@@ -113,6 +113,8 @@ impl Quorum {
         sent_at: LeaseInstant,
         write_mode: WriteMode,
     ) -> u32 {
+        // Safety rule 5 (docs/proofs.md). The node starts the TTL later, so a vote ends before its key does.
+        debug_assert!(sent_at <= clock::now(), "validity counts from before the command is sent");
         let nodes = nodes.into_iter();
         let round = claim.begin_round(nodes.clone());
         for node in nodes {

@@ -155,7 +155,7 @@ impl Engine {
         // after the unlock below.
         let claims = self.registry.open_claims();
         for claim in &claims {
-            if claim.reset_timers() {
+            if claim.was_held() && !claim.is_withdrawn() && claim.schedule.reset_timers() {
                 // Cannot fail: `receiver` is still in scope.
                 let _sent = sender.send(claim.clone());
             }
@@ -212,7 +212,7 @@ impl Engine {
 
     /// Warns about the first lock that is dropped when no runtime is left to release it.
     pub(super) fn warn_no_runtime(&self, claim: &Claim) {
-        if claim.mark_orphaned()
+        if super::events::take_orphaned_warning(claim)
             && !mem::replace(&mut lock(&self.runtimes).has_warned_no_runtime, true)
         {
             tracing::warn!(

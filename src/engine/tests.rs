@@ -12,6 +12,7 @@ use super::{
 use crate::{
     Faults, LockGuard, LockManager, OwnerToken,
     claim::{
+        ClaimState,
         command::Command,
         options::{ClaimOptions, Origin},
     },
@@ -99,8 +100,8 @@ async fn release_confirmed_by_majority_wakes_next_waiter_without_warning() {
     assert!(was_notified(&queue_guard));
     assert!(fixture.engine.registry.next_retry_at().unwrap() >= clock::now() + SECOND / 50);
     sleep(10 * SECOND).await;
-    assert!(fixture.engine.registry.is_idle() && !claim.has_warned());
-    assert!((5..15).contains(&claim.release_tries_and_start().0), "retries should back off");
+    assert!(fixture.engine.registry.is_idle() && !claim.reports.has_warned_unreleased());
+    assert!((5..15).contains(&claim.read(ClaimState::release_tries)), "retries should back off");
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,11 +112,11 @@ async fn unanswered_release_warns_and_stops_retrying_after_ttl() {
     let claim = guard.claim().clone();
     fixture.faults[0].down();
     drop(guard);
-    assert!(was_notified(&queue_guard) && !claim.has_warned());
+    assert!(was_notified(&queue_guard) && !claim.reports.has_warned_unreleased());
     let seen = queue_guard.signal_counts();
     sleep(SECOND).await;
     assert!(queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen), "the key has expired");
-    assert!(claim.has_warned() && fixture.engine.registry.is_idle());
+    assert!(claim.reports.has_warned_unreleased() && fixture.engine.registry.is_idle());
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,7 +141,9 @@ fn release_orphaned_by_runtime_shutdown_is_reported_once() {
     let claim = guard.claim().clone();
     fixture.faults[0].down();
     drop((guard, runtime));
-    assert!(!claim.is_release_confirmed() && !claim.mark_orphaned());
+    assert!(
+        !claim.read(ClaimState::is_release_confirmed) && !events::take_orphaned_warning(&claim)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::quorum::Quorum;
 use crate::{
     claim::{
-        Claim,
+        Claim, ClaimState,
         command::{Command, Identity},
     },
     rt::lock,
@@ -141,7 +141,8 @@ impl TurnGuard {
     /// except for a cluster during a slot migration, where the acquire was repeated without the turn's key.
     pub(crate) fn finish(self, claim: &Claim) {
         if let Some(turn) = self.turns.take(self.id) {
-            let (quorum, without_grant) = (&self.turns.quorum, claim.nodes_without_grant());
+            let (quorum, without_grant) =
+                (&self.turns.quorum, claim.read(ClaimState::nodes_without_grant));
             let may_have_turn =
                 |node: &usize| without_grant.contains(node) || quorum.node(*node).is_cluster();
             self.turns.leave(&turn, (0..quorum.node_count()).filter(may_have_turn));

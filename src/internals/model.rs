@@ -16,11 +16,10 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tracing::Span;
 
 use crate::{
     claim::{
-        Claim,
+        Claim, ClaimState,
         command::{
             Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, Precedence,
             ReleaseReply, Request, Response, TouchMode,
@@ -245,20 +244,20 @@ impl Attempt {
     /// Changes the attempt into a held lock if a majority of the votes is still valid. Returns whether it did.
     #[must_use]
     pub fn hold(&self, token: Count) -> bool {
-        self.0.try_hold(token.into(), TTL, Span::none())
+        self.0.try_hold(token.into(), TTL)
     }
 
     /// Whether the lock is held and no loss has been detected.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.0.check_valid().is_ok()
+        self.0.status().validity().is_ok()
     }
 
     /// Returns the nodes on which the key is missing and should be recreated with [`Ask::Heal`], given the replies to
     /// the extends of `round`. Marks them as being healed.
     #[must_use]
     pub fn to_heal_after(&self, round: u32) -> Vec<usize> {
-        self.0.take_nodes_to_heal(round).to_vec()
+        self.0.update(|state, now| state.take_nodes_to_heal(round, now)).to_vec()
     }
 
     /// Like [`to_heal_after`](Self::to_heal_after), but any earlier confirmation counts, including the grants of the
@@ -274,11 +273,11 @@ impl Attempt {
     pub fn release(&self, leave: Leave) -> (u32, Vec<usize>, Ask) {
         match leave {
             Leave::Nothing => {}
-            Leave::Kept => self.0.set_min_hold(TTL),
-            Leave::Done => self.0.set_done_for(TTL),
+            Leave::Kept => self.0.update_lease(|lease| lease.min_hold = TTL),
+            Leave::Done => self.0.update_lease(|lease| lease.done_for = Some(TTL)),
         }
         self.0.withdraw();
-        let (round, nodes) = self.0.begin_release_round();
+        let (round, nodes) = self.0.update(|state, _| state.begin_release_round());
         let leave = match self.0.release_command() {
             Command::Release { keep_marked: Some(KeepMarked { mark: Mark::Kept, .. }), .. } => {
                 Leave::Kept
@@ -294,7 +293,7 @@ impl Attempt {
     /// Whether the lock was still ours when it was released, or `None` if that is undecided.
     #[must_use]
     pub fn verdict(&self) -> Option<bool> {
-        self.0.release_result().map(|verdict| verdict.is_ok())
+        self.0.read(ClaimState::release_result)
     }
 
     /// The complete state as text. Two attempts with equal text behave identically.

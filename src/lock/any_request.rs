@@ -125,7 +125,7 @@ impl LockAnyRequest {
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (spec, any) = self.build_spec_and_group()?;
         let claim_guard = no_wait::try_acquire(&self.engine, spec, Some(&any), Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 

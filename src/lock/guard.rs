@@ -92,7 +92,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(claim_guard: ClaimGuard) -> Self {
-        claim_guard.claim().set_warns_on_drop(true);
+        claim_guard.claim().reports.set_warns_on_drop(true);
         Self { claim_guard }
     }
 
@@ -102,7 +102,7 @@ impl LockGuard {
 
     /// The span in which work under this lock runs.
     pub(crate) fn span(&self) -> Span {
-        self.claim().span()
+        self.claim().reports.span()
     }
 
     pub(crate) const fn engine(&self) -> &Arc<Engine> {
@@ -111,7 +111,7 @@ impl LockGuard {
 
     /// Applies a request's renewal settings to a lock that is already held.
     pub(super) fn configure_renewal(&self, renewal: Arc<RenewalConfig>) {
-        self.claim().configure_renewal(renewal);
+        self.claim().schedule.configure(renewal);
         self.engine().schedule_renewal(self.claim());
     }
 
@@ -144,7 +144,7 @@ impl LockGuard {
     /// Returns the TTL of the last acquire or extend.
     #[must_use]
     pub fn ttl(&self) -> Duration {
-        self.claim().ttl()
+        self.claim().lease().map_or(Duration::ZERO, |lease| lease.ttl)
     }
 
     /// Returns the end of the lock's validity: the time at which the last successful acquire, extend or renewal was
@@ -154,7 +154,10 @@ impl LockGuard {
     /// [`is_valid`](Self::is_valid) to detect such a loss.
     #[must_use]
     pub fn valid_until(&self) -> Instant {
-        self.claim().valid_until().map_or_else(Instant::now, clock::to_tokio)
+        self.claim()
+            .lease()
+            .map(|lease| lease.valid_until())
+            .map_or_else(Instant::now, clock::to_tokio)
     }
 
     /// Returns how long the lock is still valid, or zero if it is no longer valid.
@@ -162,7 +165,7 @@ impl LockGuard {
     pub fn remaining(&self) -> Duration {
         let remaining = self.peek_remaining();
         if remaining.is_zero() {
-            self.claim().set_warns_on_drop(false);
+            self.claim().reports.set_warns_on_drop(false);
         }
         remaining
     }
@@ -170,14 +173,18 @@ impl LockGuard {
     /// Like [`remaining`](Self::remaining), but returning zero does not suppress the warning that a lost guard logs
     /// when it is dropped.
     fn peek_remaining(&self) -> Duration {
-        let deadline = self.claim().check_valid();
+        let deadline = self.claim().status().validity();
         deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(clock::now()))
     }
 
     /// Whether you still hold the lock, according to the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.claim().check_valid().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
+        self.claim()
+            .status()
+            .validity()
+            .inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
+            .is_ok()
     }
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
@@ -216,7 +223,7 @@ impl LockGuard {
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
         let result = extend(self.engine(), self.claim(), ttl).await;
-        result.inspect_err(|_| self.claim().mark_loss_returned())
+        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
     }
 
     /// Like [`extend`](Self::extend), but does not retry.
@@ -242,7 +249,7 @@ impl LockGuard {
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
         let result = extend_once(self.engine(), self.claim(), ttl).await;
-        result.inspect_err(|_| self.claim().mark_loss_returned())
+        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
     }
 
     /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. Has no
@@ -282,7 +289,7 @@ impl LockGuard {
     #[doc(alias = "watchdog")]
     pub fn start_renewal(&self) -> Result<()> {
         let result = self.engine().start_renewal(self.claim());
-        result.inspect_err(|_| self.claim().mark_loss_returned())
+        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
     }
 
     /// Stops renewing the lock, without releasing it. Has no effect if renewal is off.
@@ -303,7 +310,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn stop_renewal(&self) {
-        self.claim().stop_renewal();
+        self.claim().schedule.stop(self.claim().status());
     }
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.
@@ -459,7 +466,12 @@ impl LockGuard {
     pub fn into_ticket(self) -> LockTicket {
         let key = self.key().to_owned();
         let owner = self.owner_token().clone();
-        let ticket = LockTicket::new(key, owner, self.fencing_token(), self.claim().renewal_ttl());
+        let ticket = LockTicket::new(
+            key,
+            owner,
+            self.fencing_token(),
+            self.claim().lease().map_or(Duration::ZERO, |lease| lease.renewal_ttl()),
+        );
         let ticket = ticket.with_attempt(self.claim().identity.attempt_id);
         self.forget();
         ticket

@@ -110,14 +110,14 @@ impl Loss {
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
         let reason = self.peek_reason()?;
-        self.state.claims.iter().for_each(|claim| claim.mark_loss_returned());
+        self.state.claims.iter().for_each(|claim| claim.reports.mark_loss_returned(claim.status()));
         Some(reason)
     }
 
     /// Like [`reason`](Self::reason), but does not mark the loss as reported.
     fn peek_reason(&self) -> Option<LossReason> {
         let LossState { claims, reason } = &*self.state;
-        let reasons = claims.iter().filter_map(|claim| claim.check_owned().err());
+        let reasons = claims.iter().filter_map(|claim| claim.status().validity().err());
         // When a `LockSet` loses one lock, its holder usually releases the others. Return the reason for that loss, not
         // the `Released` of the other locks.
         let found = reasons.min_by_key(|candidate| *candidate == LossReason::Released);
@@ -188,7 +188,7 @@ impl<'a> Lost<'a> {
         let others = this.other_watches.iter().map(|watch| watch.claim);
         let mut claims = std::iter::once(this.watch.claim).chain(others);
         claims.try_for_each(|claim| {
-            claim.check_valid().map(drop).map_err(|reason| lost_error(claim, reason))
+            claim.status().validity().map(drop).map_err(|reason| lost_error(claim, reason))
         })
     }
 
@@ -213,7 +213,7 @@ impl Future for Lost<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
         self.poll_first_loss(cx).map(|(claim, reason)| {
-            claim.mark_loss_returned();
+            claim.reports.mark_loss_returned(claim.status());
             reason
         })
     }
@@ -262,7 +262,7 @@ impl<F: Future> Future for WhileHeld<'_, F> {
 
 /// Builds an [`Error::Lost`], and marks the loss as reported.
 fn lost_error(claim: &Claim, reason: LossReason) -> Error {
-    claim.mark_loss_returned();
+    claim.reports.mark_loss_returned(claim.status());
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 
@@ -363,7 +363,7 @@ impl<'a> DeadlineWatch<'a> {
             while this.changed.as_mut().poll(cx).is_ready() {
                 this.changed.set(this.claim.changed.notified());
             }
-            let deadline = match this.claim.check_owned() {
+            let deadline = match this.claim.status().validity() {
                 Ok(deadline) => deadline,
                 Err(reason) => return Poll::Ready(Err(reason)),
             };

@@ -110,7 +110,7 @@ fn wait_for_lock(
         // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
         // existing lock, that lock would be released while other guards still share it.
         if claim_guard.claim().origin == Origin::Acquired {
-            claim_guard.engine().yield_to_renewal_task(claim_guard.claim().renewal()).await;
+            claim_guard.engine().yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
         }
         Ok(into_guard(min_hold, claim_guard))
     })
@@ -119,7 +119,7 @@ fn wait_for_lock(
 /// Wraps an acquired claim in a guard. `min_hold` is only set now, so that an acquire that fails or is cancelled
 /// earlier leaves no key behind.
 fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
-    claim_guard.claim().set_min_hold(min_hold);
+    claim_guard.claim().update_lease(|lease| lease.min_hold = min_hold);
     LockGuard::new(claim_guard)
 }
 

@@ -17,6 +17,7 @@ use crate::{
         attempt::{Fanout, LockSpec},
         no_wait, policy,
     },
+    claim::ClaimState,
     error::{Error, Result},
     lock::{
         guard::LockGuard,
@@ -159,7 +160,7 @@ impl LockRequest {
         };
         match acquire_result {
             Ok(claim_guard) => {
-                self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+                self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
                 Ok(Once::Ran(into_guard(min_hold, claim_guard)))
             }
             Err(error) => outcome_from_error(error),
@@ -213,10 +214,10 @@ impl LockGuard {
             return Err(error);
         }
         let claim = self.claim().clone();
-        claim.set_done_for(keep);
+        claim.update_lease(|lease| lease.done_for = Some(keep));
         let release_result = self.release().await;
         // A lock that was already lost is released without being marked as done.
-        if release_result.is_ok() && !claim.marks_done() {
+        if release_result.is_ok() && !claim.read(ClaimState::marks_done) {
             return Err(Error::NotHeld { key: claim.key().to_owned() });
         }
         release_result

@@ -220,7 +220,7 @@ impl LockRequest {
     pub async fn try_acquire(mut self) -> Result<LockGuard> {
         let spec = self.take_spec(false)?;
         let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
@@ -230,7 +230,7 @@ impl LockRequest {
     pub async fn try_acquire_ignoring_turn(mut self) -> Result<LockGuard> {
         let spec = LockSpec { precedence: Precedence::Ignore, ..self.take_spec(false)? };
         let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().renewal()).await;
+        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
         Ok(into_guard(self.options.min_hold, claim_guard))
     }
 

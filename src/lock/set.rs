@@ -11,7 +11,7 @@ use tracing::Span;
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
-    claim::{Claim, options::RenewalConfig},
+    claim::{Claim, options::RenewalConfig, schedule::renewal_due_at},
     engine::Engine,
     error::{Error, Result},
     lock::{guard::LockGuard, loss::Loss},
@@ -74,12 +74,14 @@ impl LockSet {
     /// also applies it, with the first renewals of all locks due at the same instant.
     pub(super) fn begin_hold(&self, renewal: Option<&RenewalConfig>) {
         let now = clock::now();
-        self.guards.iter().for_each(|guard| guard.claim().set_acquired_at(now));
+        self.guards
+            .iter()
+            .for_each(|guard| guard.claim().update_lease(|lease| lease.acquired_at = now));
         if let Some(mut renewal) = renewal.cloned() {
             renewal.first_due = self
                 .guards
                 .iter()
-                .filter_map(|guard| guard.claim().renewal_due_at(&renewal, now))
+                .filter_map(|guard| renewal_due_at(guard.claim(), &renewal, now))
                 .min();
             let renewal = Arc::new(renewal);
             self.guards.iter().for_each(|guard| guard.configure_renewal(renewal.clone()));
@@ -87,12 +89,14 @@ impl LockSet {
     }
 
     pub(super) fn set_min_hold(&self, min_hold: Duration) {
-        self.guards.iter().for_each(|guard| guard.claim().set_min_hold(min_hold));
+        self.guards
+            .iter()
+            .for_each(|guard| guard.claim().update_lease(|lease| lease.min_hold = min_hold));
     }
 
     /// Enables the warning for a set that is dropped after an unreported loss.
     pub(super) fn enable_loss_warning(&self) {
-        self.claims().for_each(|claim| claim.set_warns_on_drop(true));
+        self.claims().for_each(|claim| claim.reports.set_warns_on_drop(true));
     }
 
     /// Splits the set into the guards of its individual locks, sorted by key.
@@ -333,12 +337,13 @@ impl Drop for LockSet {
     fn drop(&mut self) {
         // Log at most one warning per set: only the first lost guard warns when it is dropped, and no guard warns if
         // the loss of any lock has already been reported.
-        let mut is_reported = self.claims().any(Claim::is_loss_reported);
+        let mut is_reported =
+            self.claims().any(|claim| claim.reports.is_loss_reported(claim.status()));
         for claim in self.claims() {
             if is_reported {
-                claim.set_warns_on_drop(false);
+                claim.reports.set_warns_on_drop(false);
             } else {
-                is_reported = claim.is_lost();
+                is_reported = claim.status().loss().is_some();
             }
         }
     }

@@ -304,7 +304,7 @@ impl LockSetRequest {
 /// Disables the warning that a guard logs when it is dropped after a loss. The set is still incomplete, so no work
 /// relies on this lock yet.
 fn without_loss_warning(guard: LockGuard) -> LockGuard {
-    guard.claim().set_warns_on_drop(false);
+    guard.claim().reports.set_warns_on_drop(false);
     guard
 }
 

@@ -64,8 +64,8 @@ impl Worker {
             .await;
         if let Some((held, claim, ended)) = lock(&held).take() {
             sim.oracle.on_guard_gone(held);
-            let release_result = claim.release_result();
-            let is_confirmed = matches!(release_result, Some(Ok(())));
+            let release_result = claim.read(crate::claim::ClaimState::release_result);
+            let is_confirmed = release_result == Some(true);
             if matches!(outcome, Some(Ok(Once::Ran(())))) && is_confirmed {
                 sim.oracle.done(key, ended, done_ttl);
             }

@@ -333,7 +333,8 @@ impl Oracle {
     pub(super) fn check_exclusion(&self) {
         let mut locked = lock(&self.state);
         let state = &mut *locked;
-        let is_valid = |claim: &Arc<Claim>| !claim.is_withdrawn() && claim.check_valid().is_ok();
+        let is_valid =
+            |claim: &Arc<Claim>| !claim.is_withdrawn() && claim.status().validity().is_ok();
         state.guards.retain(|held| held.claim.strong_count() > 0);
         let mut valid: Vec<&Lock> = Vec::new();
         let releasing = &state.releasing;
@@ -417,7 +418,7 @@ impl Oracle {
         let renewal = Duration::from_millis(4 * self.plan.max_latency_ms);
         let has_time = initial_validity.is_none_or(|initial_validity| initial_validity >= renewal)
             && guard.ttl() >= 2 * renewal;
-        let is_renewed = has_time && guard.claim().renewal().is_some();
+        let is_renewed = has_time && guard.claim().schedule.config().is_some();
         let is_avoidable = is_renewed
             && !self.plan.kind.has_faults()
             && !is_explicit_owner(owner.as_str())
@@ -505,5 +506,5 @@ fn is_explicit_owner(owner: &str) -> bool {
 
 /// The lock's deadline, to be compared with the simulation's clock.
 pub(super) fn lease_deadline(claim: &Claim) -> Option<Instant> {
-    claim.valid_until().map(crate::rt::clock::LeaseInstant::into_inner)
+    claim.lease().map(|lease| lease.valid_until()).map(crate::rt::clock::LeaseInstant::into_inner)
 }

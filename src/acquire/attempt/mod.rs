@@ -16,11 +16,11 @@ use tracing::Span;
 use super::adopt::join;
 use crate::{
     claim::{
-        Claim, ClaimState,
+        Claim, ClaimState, FIRST_ROUND,
         command::{Command, Identity, Precedence, TouchMode},
         fencing::TokenChoice,
         options::{ClaimOptions, Origin, RenewalConfig},
-        tally::NodeRefusal,
+        refusal::NodeRefusal,
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -155,7 +155,7 @@ impl<'a> Voting<'a> {
         // The undo of an attempt that is marked as failed is not published. An attempt that timed out is left unmarked:
         // it may have won a majority and blocked other waiters, so its undo must wake them.
         if outcome.is_err() && !self.is_past_deadline() {
-            self.claim.mark_attempt_failed();
+            self.claim.update(|state, _| state.mark_attempt_failed());
             self.restore_turn();
         }
         outcome
@@ -309,7 +309,7 @@ impl<'a> Voting<'a> {
         let condition = Condition::RefusalsConclusive { identify_split };
         if timed_out || !self.wait_for(condition, Some(deadline)).await && self.is_past_deadline() {
             let waited = clock::now() - self.proposal.started;
-            self.claim.time_out_pending(|node| self.quorum.node(node).timeout_error(waited));
+            self.claim.fail_pending(|node| Some(self.quorum.node(node).timeout_error(waited)));
         }
         self.no_majority_error()
     }
@@ -329,7 +329,7 @@ impl<'a> Voting<'a> {
         }
         let grant = Grant { token, ttl, started: self.proposal.started };
         self.claim_guard.hold(grant, &self.spec.caller_span)?;
-        if !self.claim.identity.attempt_id.is_empty() {
+        if self.claim.identity.has_chosen_owner() {
             // The owner token is caller-supplied. Record on the nodes that the attempt succeeded ("mark the lock as
             // held"), so that other requests with the same owner can join it. The replies are not awaited: a request
             // that arrives before the mark just retries.
@@ -343,13 +343,13 @@ impl<'a> Voting<'a> {
 
     /// Whether a majority is reachable, according to all replies to this attempt so far.
     fn health(&self) -> QuorumHealth {
-        QuorumHealth::from_summary(self.claim.read(|state| state.round_summary(0)))
+        QuorumHealth::from_summary(self.claim.read(|state| state.round_summary(FIRST_ROUND)))
     }
 
     /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
     fn no_majority_error(&self) -> AttemptError {
         let (is_decisive, is_split, summary) = self.claim.read(|state| {
-            (state.refusals().is_decisive(), state.is_split(), state.round_summary(0))
+            (state.refusals().is_decisive(), state.is_split(), state.round_summary(FIRST_ROUND))
         });
         if is_decisive {
             return self.contended_error();
@@ -371,7 +371,7 @@ impl<'a> Voting<'a> {
             let refusals = state.refusals();
             // Find the key whose expiry would make a majority possible, assuming that every node that has neither
             // refused nor failed will grant the next attempt.
-            let summary = state.round_summary(0);
+            let summary = state.round_summary(FIRST_ROUND);
             let refused_or_failed = refusals.len() + summary.errors.len();
             let blocker =
                 refusals.last_blocker(self.quorum.node_count().saturating_sub(refused_or_failed));

@@ -11,7 +11,7 @@ fn heals_after_round(claim: &Claim, confirming: &[usize]) -> bool {
     let round = claim.read(|state| state.latest_round) + 1;
     assert!(confirming.iter().all(|node| responds_ours(claim, *node, 7)));
     refuses(claim, 2);
-    claim.take_nodes_to_heal(round)[..] == [2]
+    claim.update(|state, now| state.take_nodes_to_heal(round, now))[..] == [2]
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,7 +47,7 @@ async fn adopted_lock_may_have_been_on_node_unless_it_refused_adoption() {
         let claim = claim_on(3, NO_ID, Origin::Adopted);
         let ours = Response::AlreadyOwned { token: 7, expires_in: TTL };
         assert!((0..2).all(|node| responds(&claim, node, ADOPT, ours.clone())));
-        assert!(claim.try_hold(7, TTL, Span::none()));
+        assert!(claim.try_hold(7, TTL));
         if has_refused {
             responds(&claim, 2, ADOPT, Response::Gone);
         }
@@ -60,13 +60,16 @@ async fn expired_or_withdrawn_lock_is_not_healed() {
     for is_withdrawn in [false, true] {
         let claim = held(NO_ID);
         refuses(&claim, 2);
-        assert!(claim.needs_healing());
+        assert!(claim.update(ClaimState::needs_healing));
         if is_withdrawn {
             claim.withdraw();
         } else {
             advance(VALIDITY).await;
         }
-        assert!(!claim.needs_healing() && claim.take_nodes_to_heal(1).is_empty());
+        assert!(
+            !claim.update(ClaimState::needs_healing)
+                && claim.update(|state, now| state.take_nodes_to_heal(1, now)).is_empty()
+        );
     }
 }
 
@@ -79,7 +82,7 @@ async fn missing_key_is_healed_limited_number_of_times() {
         heals += 1;
         assert!(heals < 100, "healing never stops");
     }
-    assert!(heals > 1 && !claim.needs_healing());
+    assert!(heals > 1 && !claim.update(ClaimState::needs_healing));
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,10 +90,10 @@ async fn lock_has_one_healing_task_at_a_time() {
     let claim = held(NO_ID);
     let starts_task = || {
         let (request, gone) = (send(&claim, 2, EXTEND), Outcome::Replied(Response::Gone));
-        claim.record_outcome(2, request, ConnectionId::default(), gone).must_start_healing
+        claim.record_outcome(2, request, ConnectionId::default(), gone).changes.must_start_healing
     };
     assert!(starts_task() && !starts_task());
-    claim.end_healing();
+    claim.update(|state, _| state.end_healing());
     assert!(starts_task());
 }
 
@@ -120,11 +123,11 @@ async fn node_that_one_lock_keeps_refusing_needs_no_healing_until_it_is_free() {
     };
     let polls = (0..100).take_while(|_| {
         responds(&claim, 2, EXTEND, refusal.clone());
-        claim.needs_healing()
+        claim.update(ClaimState::needs_healing)
     });
     assert_eq!(polls.count(), 8);
     refuses(&claim, 2);
-    assert!(claim.needs_healing());
+    assert!(claim.update(ClaimState::needs_healing));
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,7 +151,7 @@ async fn lock_that_may_be_shared_is_released_on_node_that_refused_it() {
         (AttemptId::random(), Origin::Acquired, true),
     ] {
         let claim = claim_on(3, id, origin);
-        assert!(grants(&claim, 0) && grants(&claim, 1) && claim.try_hold(7, TTL, Span::none()));
+        assert!(grants(&claim, 0) && grants(&claim, 1) && claim.try_hold(7, TTL));
         refuses(&claim, 2);
         claim.withdraw();
         assert_eq!(claim.nodes_to_release().contains(&2), is_released);

@@ -10,16 +10,22 @@ use std::{io, sync::Arc};
 use futures_util::FutureExt;
 use tokio::time::advance;
 
-use super::{command::ReleaseReply, fencing::TokenChoice, tally::RoundSummary, *};
+use super::{
+    command::{Precedence, ReleaseReply, Response},
+    fencing::TokenChoice,
+    options::RenewalConfig,
+    reports::final_warning_at,
+    schedule::next_extension,
+    tally::RoundSummary,
+    *,
+};
 use crate::types::{
     attempt_id::AttemptId,
     key::{FencingConfig, Key},
-    token::{FencingToken, OwnerToken},
+    token::OwnerToken,
 };
 
 /// The attempt ID of a generated owner token.
-use crate::claim::command::Precedence;
-
 const NO_ID: AttemptId = AttemptId::EMPTY;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -27,11 +33,9 @@ const VALIDITY: Duration = Duration::from_secs(9);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7, precedence: Precedence::Ignore };
 const EXTEND: Command = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Extend };
 
-#[cfg(feature = "test-util")]
 impl Claim {
-    /// Whether the warning about an unconfirmed release was logged.
-    pub(crate) fn has_warned(&self) -> bool {
-        self.read(|state| state.release.as_ref().is_some_and(|release| release.has_warned))
+    pub(crate) fn nodes_to_release(&self) -> crate::types::PerNode<usize> {
+        self.read(ClaimState::nodes_to_release)
     }
 }
 
@@ -57,7 +61,7 @@ fn granted(id: AttemptId) -> Claim {
 /// Like `granted`, with the lease started.
 fn held(id: AttemptId) -> Claim {
     let claim = granted(id);
-    assert!(claim.try_hold(7, TTL, Span::none()));
+    assert!(claim.try_hold(7, TTL));
     claim
 }
 
@@ -96,9 +100,10 @@ fn timeout_error() -> NodeError {
     NodeError::new(&"a:1".into(), io::Error::other("no answer"))
 }
 
-fn failure(message: &'static str) -> RoundSummary {
-    let node = NodeError::new(&"a:1".into(), io::Error::other(message));
-    RoundSummary { needed: 2, reached: 0, errors: vec![node], unheard: 0 }
+/// Records a failed renewal, always with the same cause. Returns whether it is reported.
+fn fails_to_renew(claim: &Claim) -> bool {
+    let failure = RoundSummary { needed: 2, reached: 0, errors: vec![timeout_error()], unheard: 0 };
+    claim.reports.record_renewal_failure(failure, &claim.lease().unwrap(), clock::now())
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,25 +113,31 @@ async fn lease_is_valid_until_quorum_deadline() {
         assert!(grants(&claim, node));
         advance(SECOND).await;
     }
-    assert!(claim.try_hold(7, TTL, Span::none()));
-    assert_eq!(claim.check_valid(), Ok(start + SECOND + VALIDITY));
-    assert_eq!((claim.fencing_token(), claim.ttl()), (FencingToken::new(7), TTL));
+    assert!(claim.try_hold(7, TTL));
+    assert_eq!(claim.status().validity(), Ok(start + SECOND + VALIDITY));
+    assert_eq!(
+        (claim.fencing_token(), claim.lease().map_or(Duration::ZERO, |lease| lease.ttl)),
+        (FencingToken::new(7), TTL)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn try_hold_fails_with_one_of_three_votes() {
     let claim = claim(NO_ID);
     assert!(grants(&claim, 0));
-    assert!(!claim.try_hold(7, TTL, Span::none()) && !claim.was_held());
-    assert_eq!(claim.check_valid(), Err(LossReason::Expired));
-    assert!(claim.valid_until().is_none() && !claim.is_taken() && !claim.mark_max_hold_reached());
+    assert!(!claim.try_hold(7, TTL) && !claim.was_held());
+    assert_eq!(claim.status().validity(), Err(LossReason::Expired));
+    assert!(
+        claim.lease().map(|lease| lease.valid_until()).is_none()
+            && claim.status() != Status::Lost(LossReason::Taken)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn try_hold_fails_with_expired_votes() {
     let claim = granted(NO_ID);
     advance(VALIDITY).await;
-    assert!(!claim.try_hold(7, TTL, Span::none()));
+    assert!(!claim.try_hold(7, TTL));
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,19 +147,19 @@ async fn lost_vote_moves_deadline_back() {
         advance(SECOND).await;
         assert!(responds_ours(&claim, node, 7));
     }
-    assert_eq!(claim.valid_until(), Some(start + SECOND + VALIDITY));
+    assert_eq!(claim.lease().map(|lease| lease.valid_until()), Some(start + SECOND + VALIDITY));
     refuses(&claim, 2);
-    assert_eq!(claim.valid_until(), Some(start + VALIDITY));
+    assert_eq!(claim.lease().map(|lease| lease.valid_until()), Some(start + VALIDITY));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lease_without_majority_is_permanently_taken() {
     let claim = held(NO_ID);
     refuses(&claim, 1);
-    assert!(claim.is_taken());
+    assert_eq!(claim.status(), Status::Lost(LossReason::Taken));
     assert!(!responds_ours(&claim, 1, 7) && !responds_ours(&claim, 2, 7));
     claim.mark_lost(LossReason::Closed);
-    assert_eq!(claim.check_valid(), Err(LossReason::Taken));
+    assert_eq!(claim.status().validity(), Err(LossReason::Taken));
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,8 +167,8 @@ async fn reply_after_expiry_does_not_revive_lease() {
     let claim = held(NO_ID);
     advance(VALIDITY).await;
     assert!(!responds_ours(&claim, 0, 7) && !responds_ours(&claim, 1, 7));
-    assert_eq!(claim.check_valid(), Err(LossReason::Expired));
-    assert!(!claim.is_taken());
+    assert_eq!(claim.status().validity(), Err(LossReason::Expired));
+    assert!(claim.status() != Status::Lost(LossReason::Taken));
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,9 +196,9 @@ async fn mark_lost_keeps_first_reason() {
     claim.mark_lost(LossReason::Closed);
     assert!(changed.now_or_never().is_some());
     claim.mark_lost(LossReason::Taken);
-    assert_eq!(claim.check_valid(), Err(LossReason::Closed));
-    assert_eq!(claim.take_loss_event(), Some(LossReason::Closed));
-    assert_eq!(claim.take_loss_event(), None);
+    assert_eq!(claim.status().validity(), Err(LossReason::Closed));
+    assert_eq!(claim.reports.take_loss_event(claim.status()), Some(LossReason::Closed));
+    assert_eq!(claim.reports.take_loss_event(claim.status()), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,18 +214,18 @@ async fn shared_lock_accepts_only_exact_token() {
     let held = held(id);
     assert!(responds_ours(&held, 2, 7));
     assert!(!responds_ours(&held, 2, 8), "another lock has raised the counter");
-    assert!(held.check_valid().is_ok());
+    assert!(held.status().validity().is_ok());
     assert!(!responds_ours(&held, 0, 8));
-    assert!(held.is_taken(), "one node of three is left");
+    assert_eq!(held.status(), Status::Lost(LossReason::Taken), "one node of three is left");
 }
 
 #[tokio::test(start_paused = true)]
 async fn try_hold_of_shared_lock_ignores_votes_with_other_counter() {
     let claim = claim(AttemptId::random());
     assert!(grants(&claim, 0) && responds_ours(&claim, 1, 8));
-    assert!(!claim.try_hold(7, TTL, Span::none()));
+    assert!(!claim.try_hold(7, TTL));
     assert!(grants(&claim, 2));
-    assert!(claim.try_hold(7, TTL, Span::none()));
+    assert!(claim.try_hold(7, TTL));
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,78 +233,96 @@ async fn shared_lock_is_lost_when_one_node_reports_ended() {
     let claim = held(AttemptId::random());
     assert!(responds_ours(&claim, 2, 7));
     assert!(!responds(&claim, 0, EXTEND, Response::ReleasedByOtherGuard));
-    assert!(claim.is_taken());
+    assert_eq!(claim.status(), Status::Lost(LossReason::Taken));
 }
 
 #[tokio::test(start_paused = true)]
 async fn max_expiry_includes_drift_and_never_decreases() {
     let (claim, start) = (claim(NO_ID), clock::now());
-    assert_eq!(claim.max_expiry(), start);
+    assert_eq!(claim.read(ClaimState::max_expiry), start);
     advance(SECOND).await;
     claim.raise_max_expiry(clock::now(), TTL);
-    assert_eq!(claim.max_expiry(), start + SECOND + TTL + SECOND);
+    assert_eq!(claim.read(ClaimState::max_expiry), start + SECOND + TTL + SECOND);
     claim.raise_max_expiry(clock::now(), 2 * SECOND);
-    assert_eq!(claim.max_expiry(), start + SECOND + TTL + SECOND);
+    assert_eq!(claim.read(ClaimState::max_expiry), start + SECOND + TTL + SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn next_extension_is_ttl_capped_by_max_hold() {
     let claim = held(NO_ID);
-    let next = |now| claim.next_extension(now).map(|it| (it.ttl, it.is_last));
-    claim.set_ttl(2 * TTL);
+    let next = |now| next_extension(&claim, now).map(|it| (it.ttl, it.is_last));
+    claim.update_lease(|lease| lease.ttl = 2 * TTL);
     assert_eq!(next(clock::now()), Some((2 * TTL, false)));
-    claim.set_ttl(TTL);
+    claim.update_lease(|lease| lease.ttl = TTL);
     let mut renewal = RenewalConfig::new();
     renewal.max_hold = Some(TTL + 5 * SECOND);
-    claim.configure_renewal(renewal.into());
-    claim.configure_renewal(RenewalConfig::new().into());
+    claim.schedule.configure(renewal.into());
+    claim.schedule.configure(RenewalConfig::new().into());
     advance(8 * SECOND).await;
     assert_eq!(next(clock::now()), Some((7 * SECOND, true)));
-    claim.set_acquired_at(clock::now());
+    claim.update_lease(|lease| lease.acquired_at = clock::now());
     assert_eq!(next(clock::now()), Some((TTL, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_extension_after_max_hold_is_reached() {
+    let claim = held(NO_ID);
+    let mut renewal = RenewalConfig::new();
+    renewal.max_hold = Some(60 * SECOND);
+    claim.schedule.configure(renewal.into());
+    assert!(next_extension(&claim, clock::now() + SECOND).is_some());
+    claim.schedule.mark_max_hold_reached();
+    assert!(next_extension(&claim, clock::now() + SECOND).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn mark_max_hold_reached_returns_true_once() {
     let claim = held(NO_ID);
-    assert!(!claim.has_reached_max_hold());
-    assert!(claim.mark_max_hold_reached() && claim.has_reached_max_hold());
-    assert!(!claim.mark_max_hold_reached() && claim.has_reached_max_hold());
+    assert!(!claim.schedule.has_reached_max_hold());
+    assert!(claim.schedule.mark_max_hold_reached() && claim.schedule.has_reached_max_hold());
+    assert!(!claim.schedule.mark_max_hold_reached() && claim.schedule.has_reached_max_hold());
 }
 
 #[tokio::test(start_paused = true)]
 async fn renewal_failures_are_kept_until_success() {
     let claim = held(NO_ID);
-    assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
     assert!(
-        claim.record_renewal_failure(failure("no route")) && claim.last_renewal_failure().is_some()
+        claim.reports.last_renewal_failure().is_none()
+            && claim.reports.take_final_warning(clock::now()).is_none()
     );
-    assert!(!claim.record_renewal_failure(failure("no route")), "the cause is not new");
-    claim.clear_renewal_failures();
-    assert!(claim.last_renewal_failure().is_none() && claim.take_final_warning().is_none());
-    assert!(claim.record_renewal_failure(failure("no route")));
+    assert!(fails_to_renew(&claim) && claim.reports.last_renewal_failure().is_some());
+    assert!(!fails_to_renew(&claim), "the cause is not new");
+    claim.reports.clear_renewal_failures();
+    assert!(
+        claim.reports.last_renewal_failure().is_none()
+            && claim.reports.take_final_warning(clock::now()).is_none()
+    );
+    assert!(fails_to_renew(&claim));
 }
 
 #[tokio::test(start_paused = true)]
 async fn final_warning_reports_renewal_failure_once() {
     let (claim, start) = (held(NO_ID), clock::now());
-    assert_eq!(claim.final_warning_at(), Some(start + 8 * SECOND));
-    assert!(claim.record_renewal_failure(failure("no route")));
+    assert_eq!(claim.lease().as_ref().map(final_warning_at), Some(start + 8 * SECOND));
+    assert!(fails_to_renew(&claim));
     advance(8 * SECOND).await;
-    assert!(claim.take_final_warning().is_some());
-    assert!(claim.take_final_warning().is_none());
-    assert!(!claim.record_renewal_failure(failure("no route")));
+    assert!(claim.reports.take_final_warning(clock::now()).is_some());
+    assert!(claim.reports.take_final_warning(clock::now()).is_none());
+    assert!(!fails_to_renew(&claim));
 }
 
 #[tokio::test(start_paused = true)]
 async fn renewal_failure_near_expiry_counts_as_final_warning() {
     let claim = held(NO_ID);
-    assert!(claim.record_renewal_failure(failure("no route")));
+    assert!(fails_to_renew(&claim));
     advance(SECOND / 2).await;
-    assert!(!claim.record_renewal_failure(failure("no route")));
+    assert!(!fails_to_renew(&claim));
     advance(15 * SECOND / 2).await;
-    assert!(claim.record_renewal_failure(failure("no route")));
-    assert!(claim.take_final_warning().is_none(), "the final warning was already given");
+    assert!(fails_to_renew(&claim));
+    assert!(
+        claim.reports.take_final_warning(clock::now()).is_none(),
+        "the final warning was already given"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +332,7 @@ async fn touch_command_carries_token_and_raises_max_expiry() {
         panic!("expected a touch command");
     };
     assert_eq!((ttl, token, mode), (Some(TTL), 7, TouchMode::Heal));
-    assert_eq!(claim.max_expiry(), start + TTL + SECOND);
+    assert_eq!(claim.read(ClaimState::max_expiry), start + TTL + SECOND);
 }
 
 /// A reply to an older command can arrive late on another connection, after the node's state has changed.
@@ -313,9 +342,9 @@ async fn stale_reply_to_older_round_is_ignored() {
     let older = send(&claim, 2, EXTEND);
     assert!(responds_ours(&claim, 2, 7));
     record(&claim, 2, older, Outcome::Replied(Response::Gone));
-    assert!(claim.take_nodes_to_heal(1).is_empty());
+    assert!(claim.update(|state, now| state.take_nodes_to_heal(1, now)).is_empty());
     refuses(&claim, 0);
-    assert!(claim.check_valid().is_ok(), "node 2 still has its vote");
+    assert!(claim.status().validity().is_ok(), "node 2 still has its vote");
 }
 
 #[tokio::test(start_paused = true)]
@@ -325,5 +354,5 @@ async fn votes_from_closed_connections_are_discarded() {
     assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
     assert!(claim.discard_disconnected_votes(|node, _| node != 1));
     assert_ne!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
-    assert!(!claim.try_hold(7, TTL, Span::none()));
+    assert!(!claim.try_hold(7, TTL));
 }

@@ -10,7 +10,7 @@ const DELETED: Option<ReleaseReply> = Some(ReleaseReply::Deleted);
 /// Withdraws the claim and starts a release round. Returns the round.
 fn release(claim: &Claim) -> u32 {
     claim.withdraw();
-    claim.begin_release_round().0
+    claim.update(|state, _| state.begin_release_round()).0
 }
 
 /// Records a node's reply to a release, or a timeout for `None`.
@@ -26,12 +26,12 @@ fn record_release(
         None => Outcome::TimedOut(timeout_error()),
     };
     let connection_id = ConnectionId { serial: 1, is_single_server: true };
-    claim.record_outcome(node, request, connection_id, outcome).release_progress
+    claim.record_outcome(node, request, connection_id, outcome).changes.release_progress
 }
 
 /// Like `record_release`, but in a new release round.
 fn release_on(claim: &Claim, node: usize, released: Option<ReleaseReply>) -> ReleaseProgress {
-    let (round, _nodes) = claim.begin_release_round();
+    let (round, _nodes) = claim.update(|state, _| state.begin_release_round());
     record_release(claim, round, node, released)
 }
 
@@ -45,7 +45,7 @@ use crate::claim::command::Notice;
 
 /// Whether the lock was still ours when it was released, or `None` if that is undecided.
 fn was_held(claim: &Claim) -> Option<bool> {
-    claim.release_result().map(|result| result.is_ok())
+    claim.read(ClaimState::release_result)
 }
 
 /// The release command's published ID, and how long it keeps the key.
@@ -62,7 +62,7 @@ async fn release_skips_refusing_and_uncontacted_nodes() {
     assert!(grants(&claim, 0));
     refuses(&claim, 1);
     assert!(claim.nodes_to_release().is_empty(), "the claim is not withdrawn yet");
-    claim.mark_attempt_failed();
+    claim.update(|state, _| state.mark_attempt_failed());
     claim.withdraw();
     assert_eq!(claim.nodes_to_release()[..], [0], "node 1 refused, and nothing was sent to node 2");
     assert_eq!(command(&claim), (None, None));
@@ -80,7 +80,7 @@ async fn release_is_published_for_cancelled_but_not_failed_attempt() {
     refuses(&refused_by_one, 2);
     assert!(is_published(&refused_by_one));
     let failed = granted(NO_ID);
-    failed.mark_attempt_failed();
+    failed.update(|state, _| state.mark_attempt_failed());
     assert!(!is_published(&failed));
 }
 
@@ -165,7 +165,7 @@ async fn adopted_claim_is_released_on_all_nodes_only_if_held() {
     let adopting = claim_on(3, NO_ID, Origin::Adopted);
     assert!(grants(&adopting, 0) && grants(&adopting, 1));
     let adopted = claim_on(3, NO_ID, Origin::Adopted);
-    assert!(grants(&adopted, 0) && grants(&adopted, 1) && adopted.try_hold(7, TTL, Span::none()));
+    assert!(grants(&adopted, 0) && grants(&adopted, 1) && adopted.try_hold(7, TTL));
     adopting.withdraw();
     adopted.withdraw();
     assert!(adopting.nodes_to_release().is_empty());
@@ -226,9 +226,9 @@ async fn deadline_decides_release_with_split_replies() {
 #[tokio::test(start_paused = true)]
 async fn done_release_requires_majority_to_confirm_mark() {
     let claim = held_by_all();
-    claim.set_done_for(60 * SECOND);
+    claim.update_lease(|lease| lease.done_for = Some(60 * SECOND));
     claim.withdraw();
-    assert!(claim.marks_done());
+    assert!(claim.read(ClaimState::marks_done));
     release_on(&claim, 0, DELETED);
     release_on(&claim, 1, None);
     release_on(&claim, 1, GONE);
@@ -293,7 +293,7 @@ async fn release_without_majority_is_unavailable() {
         [ReleaseProgress::default(), over]
     );
     assert_eq!(was_held(&claim), None);
-    let error = claim.release_error();
+    let error = claim.read(ClaimState::release_summary).into_error("k");
     let Error::Unavailable { needed: 2, reached: 1, nodes, .. } = &error else {
         panic!("{error:?}")
     };
@@ -316,7 +316,7 @@ async fn release_is_retried_after_indeterminate_command() {
         ConnectionId::default(),
         Outcome::Indeterminate(timeout_error()),
     );
-    assert!(wakeups.release_progress.should_check_for_retry);
+    assert!(wakeups.changes.release_progress.should_check_for_retry);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     record_release(&claim, round, 1, DELETED);
     assert_eq!(claim.nodes_to_release()[..], [1], "a reply to the earlier round does not count");
@@ -327,15 +327,20 @@ async fn release_is_retried_after_indeterminate_command() {
 #[tokio::test(start_paused = true)]
 async fn orphaned_release_is_reported_once() {
     let claim = held_by_all();
-    assert!(!claim.mark_orphaned(), "the claim is not withdrawn yet");
+    let is_orphaned = |claim: &Claim| {
+        claim.read(ClaimState::is_unreleased_lock) && claim.reports.take_orphaned_warning()
+    };
+    assert!(!is_orphaned(&claim), "the claim is not withdrawn yet");
     let round = release(&claim);
-    assert_eq!([claim.mark_orphaned(), claim.mark_orphaned()], [true, false]);
+    assert_eq!([is_orphaned(&claim), is_orphaned(&claim)], [true, false]);
     let released = held_by_all();
     let other = release(&released);
     for node in 0..2 {
         record_release(&released, other, node, DELETED);
     }
-    assert!(released.is_release_confirmed() && !released.mark_orphaned() && round > 0);
+    assert!(
+        released.read(ClaimState::is_release_confirmed) && !is_orphaned(&released) && round > 0
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,9 +351,9 @@ async fn release_keeps_key_until_min_hold() {
         [(None, true), (Some(LossReason::Closed), true), (Some(LossReason::Taken), false)]
     {
         let claim = held(NO_ID);
-        claim.set_min_hold(5 * SECOND);
+        claim.update_lease(|lease| lease.min_hold = 5 * SECOND);
         advance(SECOND).await;
-        claim.set_acquired_at(clock::now());
+        claim.update_lease(|lease| lease.acquired_at = clock::now());
         advance(SECOND).await;
         loss.into_iter().for_each(|reason| claim.mark_lost(reason));
         assert!(!is_kept_for_min_hold(&claim), "the lock is not released yet");
@@ -380,7 +385,7 @@ async fn missing_unfenced_key_counts_as_deleted_only_on_same_connection() {
             let granted = Outcome::Replied(Response::Granted { token: 0 });
             claim.record_outcome(node, request, connection_id, granted).wake(&claim);
         }
-        assert!(claim.try_hold(0, TTL, Span::none()));
+        assert!(claim.try_hold(0, TTL));
         claim.withdraw();
         for node in 0..2 {
             release_on(&claim, node, None);
@@ -393,7 +398,7 @@ async fn missing_unfenced_key_counts_as_deleted_only_on_same_connection() {
 #[tokio::test(start_paused = true)]
 async fn two_of_five_replies_do_not_decide_release() {
     let claim = claim_on(5, NO_ID, Origin::Acquired);
-    assert!((0..5).all(|node| grants(&claim, node)) && claim.try_hold(7, TTL, Span::none()));
+    assert!((0..5).all(|node| grants(&claim, node)) && claim.try_hold(7, TTL));
     let round = release(&claim);
     record_release(&claim, round, 0, GONE_NO_COUNTER);
     record_release(&claim, round, 1, GONE_NO_COUNTER);
@@ -401,7 +406,7 @@ async fn two_of_five_replies_do_not_decide_release() {
     for node in 2..5 {
         record_release(&claim, round, node, None);
     }
-    let error = claim.release_error();
+    let error = claim.read(ClaimState::release_summary).into_error("k");
     assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2, .. }), "{error:?}");
 }
 
@@ -409,7 +414,9 @@ async fn two_of_five_replies_do_not_decide_release() {
 async fn claim_is_finished_after_finish_or_max_expiry() {
     let (claim, ended) = (held(NO_ID), held(NO_ID));
     claim.raise_max_expiry(clock::now(), TTL);
-    assert!(!claim.is_finished(clock::now()) && claim.is_finished(claim.max_expiry()));
+    assert!(
+        !claim.is_finished(clock::now()) && claim.is_finished(claim.read(ClaimState::max_expiry))
+    );
     ended.raise_max_expiry(clock::now(), TTL);
     ended.withdraw();
     assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_none());
@@ -427,8 +434,11 @@ async fn failed_undo_requires_release_retry() {
     for node in 0..3 {
         record_release(&claim, round, node, DELETED);
     }
-    assert!(claim.require_release_retry(1).release_progress.should_check_for_retry);
+    assert!(claim.require_release_retry(1).changes.release_progress.should_check_for_retry);
     assert_eq!(claim.nodes_to_release()[..], [1]);
     forgotten.forget();
-    assert_eq!(forgotten.require_release_retry(1).release_progress, ReleaseProgress::default());
+    assert_eq!(
+        forgotten.require_release_retry(1).changes.release_progress,
+        ReleaseProgress::default()
+    );
 }

@@ -51,7 +51,7 @@ fn is_met(votes: &[Reply], condition: Condition) -> bool {
 async fn unsent_renewal_after_withdrawal_does_not_close_release_round() {
     let claim = held(NO_ID);
     claim.withdraw();
-    let (release, _) = claim.begin_release_round();
+    let (release, _) = claim.update(|state, _| state.begin_release_round());
     let late = Request { command: EXTEND, round: claim.begin_round(0..3), sent_at: clock::now() };
     for node in 0..3 {
         record(&claim, node, late, Outcome::NotSent(timeout_error()));
@@ -72,7 +72,7 @@ async fn round_completes_when_withdrawal_blocks_its_command() {
         Request { command: EXTEND, round, sent_at: clock::now() },
         Outcome::NotSent(timeout_error()),
     );
-    assert_eq!(claim.read(ClaimState::waiter_count), 0, "the waiter was woken");
+    assert_eq!(lock(&claim.inner).waiters.len(), 0, "the waiter was woken");
     assert!(wait.now_or_never().is_some());
 }
 
@@ -150,14 +150,14 @@ async fn summary_counts_each_node_once_across_rounds() {
     let claim = attempt_with(&[Yes, Failed, Nothing]);
     let count = |claim: &Claim| {
         let RoundSummary { reached, errors, unheard, .. } =
-            claim.read(|state| state.round_summary(0));
+            claim.read(|state| state.round_summary(FIRST_ROUND));
         (reached, errors.len(), unheard)
     };
     assert_eq!(count(&claim), (1, 1, 1));
     let later = send(&claim, 0, EXTEND);
     record(&claim, 0, later, Outcome::TimedOut(timeout_error()));
     assert_eq!(count(&claim), (1, 1, 1), "the earlier grant still counts");
-    claim.time_out_pending(|_node| timeout_error());
+    claim.fail_pending(|_node| Some(timeout_error()));
     assert_eq!(count(&claim), (1, 2, 0));
 }
 
@@ -230,7 +230,7 @@ async fn round_of_expired_lease_waits_for_majority_of_replies() {
     let round = claim.begin_round(0..3);
     let is_decided = || claim.read(|state| state.is_met(Condition::RoundDecided { round }));
     advance(VALIDITY).await;
-    assert!(claim.is_lost() && !is_decided());
+    assert!(claim.status().loss().is_some() && !is_decided());
     for node in 0..2 {
         assert!(!is_decided() && claim.begin_send(node, EXTEND));
         let request = Request { command: EXTEND, round, sent_at: clock::now() };
@@ -251,10 +251,10 @@ async fn waiter_is_woken_when_condition_is_met() {
     let round = claim.begin_round(0..3);
     let condition = Condition::VoteDecided { wait_for_reachability: false };
     assert!(claim.wait(condition).now_or_never().is_none());
-    assert_eq!(claim.read(ClaimState::waiter_count), 0);
+    assert_eq!(lock(&claim.inner).waiters.len(), 0);
     let mut wait = std::pin::pin!(claim.wait(condition));
     assert!((&mut wait).now_or_never().is_none() && wait.as_mut().now_or_never().is_none());
-    assert_eq!(claim.read(ClaimState::waiter_count), 1, "polling twice registers once");
+    assert_eq!(lock(&claim.inner).waiters.len(), 1, "polling twice registers once");
     let replies = async {
         for node in 0..2 {
             tokio::task::yield_now().await;
@@ -265,7 +265,7 @@ async fn waiter_is_woken_when_condition_is_met() {
         }
     };
     tokio::join!(biased; wait, replies);
-    assert_eq!(claim.read(ClaimState::waiter_count), 0);
+    assert_eq!(lock(&claim.inner).waiters.len(), 0);
 }
 
 #[test]

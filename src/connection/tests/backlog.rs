@@ -51,7 +51,7 @@ async fn acquire_is_shed_only_if_overdue_and_lock_is_held_without_it() {
         let connection = full_connection();
         let claim = send_quorum_acquire(&connection, 2);
         if is_held {
-            assert!(claim.try_hold(7, TTL, tracing::Span::none()));
+            assert!(claim.try_hold(7, TTL));
         }
         advance(age).await;
         complete(&connection, 1);

@@ -21,9 +21,9 @@ use std::{
 use tokio::sync::{Notify, futures::Notified};
 
 use self::release::RetryQueue;
-use super::{queue::Queues, quorum::Quorum};
+use super::{events::take_orphaned_warning, queue::Queues, quorum::Quorum};
 use crate::{
-    claim::{Claim, options::Origin, wait::Condition},
+    claim::{Claim, ClaimState, lease::Status, options::Origin, wait::Condition},
     rt::lock,
     targets,
     types::{SmallList, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
@@ -101,7 +101,11 @@ impl Registry {
 
     /// The number of open claims whose release has not been confirmed by a majority.
     pub(super) fn unreleased_count(&self) -> usize {
-        lock(&self.state).claims.all().filter(|claim| !claim.is_release_confirmed()).count()
+        lock(&self.state)
+            .claims
+            .all()
+            .filter(|claim| !claim.read(ClaimState::is_release_confirmed))
+            .count()
     }
 
     /// Whether there are no open claims. Release retries may still be pending; see [`is_idle`](Self::is_idle).
@@ -174,8 +178,10 @@ impl Registry {
     pub(crate) fn is_held_locally(&self, key: &Key) -> bool {
         let state = lock(&self.state);
         // The oldest live claim decides, so that this need not visit a thousand readers.
-        let oldest =
-            state.claims.for_key(&key.name).find(|claim| !claim.is_withdrawn() && !claim.is_lost());
+        let oldest = state
+            .claims
+            .for_key(&key.name)
+            .find(|claim| matches!(claim.status(), Status::Attempt | Status::Held { .. }));
         oldest.is_some_and(|claim| !claim.identity.key.is_shared)
     }
 
@@ -184,9 +190,8 @@ impl Registry {
     pub(crate) fn unheld_attempts(&self, key: &Key) -> HashSet<OwnerToken> {
         let state = lock(&self.state);
         let attempts = state.claims.for_key(&key.name).filter(|claim| {
-            // Only an attempt with a generated owner token has the empty attempt ID.
             let is_new_with_generated_owner =
-                claim.origin == Origin::Acquired && claim.identity.attempt_id.is_empty();
+                claim.origin == Origin::Acquired && !claim.identity.has_chosen_owner();
             is_new_with_generated_owner && !claim.was_held()
         });
         attempts.map(|claim| claim.identity.owner.clone()).collect()
@@ -230,7 +235,7 @@ impl Registry {
     /// reported only once.
     pub(super) fn warn_orphaned(&self) {
         let orphaned: Vec<_> =
-            self.open_claims().into_iter().filter(|claim| claim.mark_orphaned()).collect();
+            self.open_claims().into_iter().filter(|claim| take_orphaned_warning(claim)).collect();
         let count = orphaned.len();
         if count == 0 {
             return;

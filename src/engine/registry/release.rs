@@ -20,11 +20,12 @@ use tokio::time::{Instant, sleep_until};
 use super::Registry;
 use crate::{
     claim::{
-        Claim,
+        Claim, ClaimState,
         command::{Command, Notice, Request},
-        release::ReleaseProgress,
+        release::{ReleaseProgress, ReleaseStep},
     },
     connection::established::WriteMode,
+    engine::events::warn_unreleased,
     rt::{
         clock::{self, LeaseInstant},
         lock,
@@ -40,7 +41,7 @@ const MAX_RETRIES_PER_PASS: usize = 256;
 impl Registry {
     /// Sends a release to every node that may hold the key of a withdrawn claim. If there is none, settles the claim.
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
-        let (round, nodes) = claim.begin_release_round();
+        let (round, nodes) = claim.update(|state, _| state.begin_release_round());
         if nodes.is_empty() {
             return self.settle(claim);
         }
@@ -49,7 +50,7 @@ impl Registry {
             self.quorum.client(node).send(claim, request, WriteMode::Now);
         }
         // Commands are ordered, so the next waiter can send its acquire without waiting for the replies.
-        if claim.release_tries_and_start().0 == 1 {
+        if claim.read(ClaimState::release_tries) == 1 {
             self.wake_next_waiter(claim, request.command, false);
         }
     }
@@ -57,33 +58,34 @@ impl Registry {
     /// Handles replies to a release. When the round is over, schedules a retry for the nodes that did not reply, unless
     /// the key has expired by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
-        if progress.just_confirmed && claim.release_tries_and_start().0 > 1 {
+        if progress.just_confirmed && claim.read(ClaimState::release_tries) > 1 {
             // The first round failed, so the acquire that followed it may have been refused.
             self.wake_next_waiter(claim, claim.release_command(), true);
         }
         if !progress.should_check_for_retry {
             return;
         }
-        let is_released = claim.is_release_confirmed();
-        if claim.nodes_to_release().is_empty() || clock::now() >= claim.max_expiry() {
-            if !is_released {
+        let (is_confirmed, tries) = match claim.update(|state, now| state.next_release_step(now)) {
+            ReleaseStep::Settle { is_confirmed: true } => return self.settle(claim),
+            ReleaseStep::Settle { is_confirmed: false } => {
                 // The release was never confirmed, but no node can still hold the key.
                 self.wake_next_waiter(claim, claim.release_command(), true);
+                if claim.was_held() {
+                    warn_unreleased(claim);
+                }
+                return self.settle(claim);
             }
-            if !is_released && claim.was_held() {
-                claim.warn_unreleased();
+            ReleaseStep::Retry { is_confirmed, tries, elapsed } => {
+                if !is_confirmed && elapsed >= self.release_timeout {
+                    warn_unreleased(claim);
+                }
+                (is_confirmed, tries)
             }
-            return self.settle(claim);
-        }
-        let (rounds, withdrawn_at) = claim.release_tries_and_start();
-        let now = clock::now();
-        if !is_released && now.saturating_duration_since(withdrawn_at) >= self.release_timeout {
-            claim.warn_unreleased();
-        }
-        let delay = retry_delay(rounds);
+        };
+        let delay = retry_delay(tries);
         let mut state = lock(&self.state);
-        state.retries.schedule(now + delay + jitter(delay), claim.clone(), rounds);
-        if is_released {
+        state.retries.schedule(clock::now() + delay + jitter(delay), claim.clone(), tries);
+        if is_confirmed {
             // A majority has confirmed, so `close` need not wait for the retries to the remaining nodes.
             state.claims.remove(claim);
         }
@@ -167,7 +169,7 @@ impl RetryQueue {
     fn pop_due(&mut self, now: LeaseInstant) -> Option<(Arc<Claim>, bool)> {
         self.next_due().filter(|due| *due <= now)?;
         let (_, (claim, rounds)) = self.by_time.pop_first()?;
-        let is_current = claim.release_tries_and_start().0 == rounds;
+        let is_current = claim.read(ClaimState::release_tries) == rounds;
         if is_current {
             self.in_flight.insert(claim.id);
         }

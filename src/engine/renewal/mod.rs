@@ -26,9 +26,11 @@ use super::{
 };
 use crate::{
     claim::{
-        Claim,
+        Claim, NO_ROUND,
         command::{Command, TouchMode},
-        lease::Extension,
+        lease::{Lease, Status},
+        reports::final_warning_at,
+        schedule::{Extension, RenewalMode, next_extension, renewal_due_at},
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -131,10 +133,10 @@ impl Scheduler {
 
     /// Sets the timers that a lock does not have yet, or reports its loss if it has already expired.
     pub(super) fn add(&mut self, claim: &Arc<Claim>) {
-        let Ok(valid_until) = claim.check_valid() else {
+        let Status::Held { valid_until } = claim.status() else {
             return emit_lost(claim, Some(CAUSE_TASK_STALLED));
         };
-        let missing = claim.take_missing_timers();
+        let missing = claim.schedule.take_missing_timers();
         if missing.renewal
             && let Some(next) = next_renewal_at(claim, clock::now())
         {
@@ -228,17 +230,20 @@ impl Scheduler {
                 break;
             }
             let Some((_, claim)) = self.due_locks.pop_first() else { break };
-            match claim.check_active(now) {
-                None => {}
-                Some(Err(_)) => emit_lost(&claim, Some(CAUSE_TIMED_OUT)),
-                Some(Ok(_)) if claim.unschedule_if_stopped() => {}
-                Some(Ok(valid_until)) => match claim.next_extension(now) {
+            match claim.status_at(now) {
+                Status::Attempt | Status::Withdrawn { .. } => {}
+                Status::Lost(_) => emit_lost(&claim, Some(CAUSE_TIMED_OUT)),
+                // The failures would be out of date at the next start.
+                Status::Held { .. } if claim.schedule.unschedule_if_stopped() => {
+                    claim.reports.clear_renewal_failures();
+                }
+                Status::Held { valid_until } => match next_extension(&claim, now) {
                     Some(extension) => {
                         batch.push(PendingRenewal {
                             claim,
                             extension,
                             old_deadline: valid_until,
-                            round: 0,
+                            round: NO_ROUND,
                         });
                     }
                     None => emit_stopped(&claim, valid_until),
@@ -253,18 +258,21 @@ impl Scheduler {
         for _ in 0..MAX_LOCKS_PER_PASS {
             let Some((_, id, kind)) = self.expiry_timers.pop_due(now) else { break };
             let Some(claim) = self.registry.get(id) else { continue };
-            let Some(validity) = claim.check_active(now) else { continue };
-            match (validity, kind) {
-                (Err(_), _) => {
-                    emit_lost(&claim, (!claim.has_reached_max_hold()).then_some(CAUSE_TIMED_OUT));
+            match (claim.status_at(now), kind) {
+                (Status::Attempt | Status::Withdrawn { .. }, _) => {}
+                (Status::Lost(_), _) => {
+                    emit_lost(
+                        &claim,
+                        (!claim.schedule.has_reached_max_hold()).then_some(CAUSE_TIMED_OUT),
+                    );
                 }
-                (Ok(valid_until), TimerKind::FinalWarning) => {
+                (Status::Held { valid_until }, TimerKind::FinalWarning) => {
                     report_final_warning(&claim, now, valid_until)
                         .into_iter()
                         .for_each(|timer| self.insert(timer));
                 }
                 // The lock has been extended since this timer was set, so move the timer to the new deadline.
-                (Ok(valid_until), _) => self.insert((valid_until, id, kind)),
+                (Status::Held { valid_until }, _) => self.insert((valid_until, id, kind)),
             }
         }
     }
@@ -280,10 +288,12 @@ impl Scheduler {
             let deadline = if is_partial_batch { now + BATCH_WINDOW } else { now };
             let Some((_, id, _)) = self.renewal_timers.pop_due(deadline) else { break };
             let Some(claim) = self.registry.get(id) else { continue };
-            match claim.check_active(now) {
-                Some(Ok(deadline)) => drop(self.due_locks.insert((deadline, id), claim)),
-                Some(Err(_)) => emit_lost(&claim, Some(CAUSE_TASK_STALLED)),
-                None => {}
+            match claim.status_at(now) {
+                Status::Held { valid_until } => {
+                    drop(self.due_locks.insert((valid_until, id), claim))
+                }
+                Status::Lost(_) => emit_lost(&claim, Some(CAUSE_TASK_STALLED)),
+                Status::Attempt | Status::Withdrawn { .. } => {}
             }
         }
     }
@@ -370,7 +380,7 @@ struct PendingRenewal {
     extension: Extension,
     /// The lock's deadline before this renewal.
     old_deadline: LeaseInstant,
-    /// The number of the round that carries this renewal. It is 0 until the renewal is sent.
+    /// The number of the round that carries this renewal. It is `NO_ROUND` until the renewal is sent.
     round: u32,
 }
 
@@ -394,8 +404,11 @@ impl PendingRenewal {
         // Read the confirmations before the deadline, because a late confirmation may still move the deadline.
         let is_confirmed = self.is_confirmed(majority_size);
         let now = clock::now();
-        let Some(validity) = claim.check_active(now) else { return };
-        let Ok(valid_until) = validity else { return emit_lost(claim, Some(CAUSE_TIMED_OUT)) };
+        let valid_until = match claim.status_at(now) {
+            Status::Held { valid_until } => valid_until,
+            Status::Lost(_) => return emit_lost(claim, Some(CAUSE_TIMED_OUT)),
+            Status::Attempt | Status::Withdrawn { .. } => return,
+        };
         // The deadline has moved earlier, so the existing deadline timer would fire too late.
         if valid_until < self.old_deadline {
             timers.push((valid_until, claim.id, TimerKind::Deadline));
@@ -405,23 +418,20 @@ impl PendingRenewal {
                 self.on_success(valid_until, now).map(|next| (next, claim.id, TimerKind::Renew)),
             );
         }
-        let is_first_failure = claim.last_renewal_failure().is_none();
-        timers.push((self.on_failure(valid_until, now), claim.id, TimerKind::Renew));
+        let Some(lease) = claim.lease() else { return };
+        let is_first_failure = claim.reports.last_renewal_failure().is_none();
+        timers.push((self.on_failure(&lease, now), claim.id, TimerKind::Renew));
         if is_first_failure {
-            timers.extend(
-                claim
-                    .final_warning_at()
-                    .map(|final_warning| (final_warning, claim.id, TimerKind::FinalWarning)),
-            );
+            timers.push((final_warning_at(&lease), claim.id, TimerKind::FinalWarning));
         }
     }
 
     /// Reports a successful renewal. Returns when the next one is due, or `None` if renewal stops.
     fn on_success(&self, valid_until: LeaseInstant, now: LeaseInstant) -> Option<LeaseInstant> {
         let claim = &self.claim;
-        claim.clear_renewal_failures();
+        claim.reports.clear_renewal_failures();
         let (key, ttl) = (claim.key(), self.extension.ttl);
-        tracing::debug!(target: targets::LOCK, parent: &claim.span(), key, ?ttl, "lock renewed");
+        tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key, ?ttl, "lock renewed");
         metrics::record_renewed(claim.label, self.old_deadline.saturating_duration_since(now));
         emit(claim, || RenewalEvent::Renewed {
             key: claim.key().to_owned(),
@@ -435,16 +445,16 @@ impl PendingRenewal {
     }
 
     /// Records a failed renewal and reports it, subject to a rate limit. Returns when to retry.
-    fn on_failure(&self, valid_until: LeaseInstant, now: LeaseInstant) -> LeaseInstant {
+    fn on_failure(&self, lease: &Lease, now: LeaseInstant) -> LeaseInstant {
         let claim = &self.claim;
         metrics::record_renewal_failure(claim.label);
         let summary = claim.read(|state| state.round_summary(self.round));
-        let remaining = valid_until.saturating_duration_since(now);
-        if claim.record_renewal_failure(summary.clone()) {
+        let remaining = lease.valid_until().saturating_duration_since(now);
+        if claim.reports.record_renewal_failure(summary.clone(), lease, now) {
             emit_failed(claim, summary, remaining);
         }
         // The lower bound of `ttl / 50` prevents hundreds of retries just before the lock expires.
-        now + (remaining / 10).max(claim.renewal_ttl() / 50).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+        now + (remaining / 10).max(lease.renewal_ttl() / 50).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     }
 }
 
@@ -455,13 +465,16 @@ fn report_final_warning(
     now: LeaseInstant,
     valid_until: LeaseInstant,
 ) -> Option<Timer> {
-    let final_warning = claim.final_warning_at()?;
+    let final_warning = final_warning_at(&claim.lease()?);
     if final_warning > now {
         return claim
+            .reports
             .last_renewal_failure()
             .map(|_| (final_warning, claim.id, TimerKind::FinalWarning));
     }
-    if let Some(summary) = claim.take_final_warning() {
+    if claim.schedule.mode() != RenewalMode::Stopped
+        && let Some(summary) = claim.reports.take_final_warning(now)
+    {
         emit_failed(claim, summary, valid_until.saturating_duration_since(now));
     }
     None
@@ -469,7 +482,7 @@ fn report_final_warning(
 
 /// When the lock's next renewal is due, or `None` if it is not to be renewed again.
 fn next_renewal_at(claim: &Claim, now: LeaseInstant) -> Option<LeaseInstant> {
-    claim.renewal_due_at(claim.renewal()?, now)
+    renewal_due_at(claim, claim.schedule.config()?, now)
 }
 
 /// Timers in order of their due time.

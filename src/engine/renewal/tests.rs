@@ -61,7 +61,7 @@ impl Fixture {
         let claim = Arc::downgrade(guard.claim());
         renewal.every = Some(self.interval);
         renewal.on_event = Some(Arc::new(move |event| on_event(&claim.upgrade().unwrap(), event)));
-        guard.claim().configure_renewal(renewal.into());
+        guard.claim().schedule.configure(renewal.into());
         guard
     }
 
@@ -90,8 +90,8 @@ impl Fixture {
 /// A renewal on three nodes in which `confirmed` nodes confirmed and the rest timed out.
 fn item(guard: &LockGuard, confirmed: usize) -> PendingRenewal {
     let claim = guard.claim();
-    let extension = claim.next_extension(clock::now()).unwrap();
-    let deadline = claim.valid_until().unwrap();
+    let extension = next_extension(claim, clock::now()).unwrap();
+    let deadline = claim.lease().map(|lease| lease.valid_until()).unwrap();
     let mut item =
         PendingRenewal { claim: claim.clone(), extension, old_deadline: deadline, round: 0 };
     let (command, sent) = (item.touch_command(), clock::now());
@@ -314,7 +314,7 @@ async fn lock_lost_during_renewal_is_not_healed() {
 #[tokio::test(start_paused = true)]
 async fn deadline_timer_is_added_only_if_deadline_moved_earlier() {
     let guard = Fixture::new(3).lock("k", 100 * SECOND, |_, _| {}).await;
-    let valid_until = guard.claim().valid_until().unwrap();
+    let valid_until = guard.claim().lease().map(|lease| lease.valid_until()).unwrap();
     for (deadline, is_rescheduled) in
         [(clock::now(), false), (valid_until, false), (valid_until + SECOND, true)]
     {
@@ -365,19 +365,30 @@ async fn failed_event_reports_needed_and_reached_nodes() {
 async fn final_warning_fires_shortly_before_expiry_if_renewals_fail() {
     let guard = Fixture::new(3).lock("k", 100 * SECOND, |_, _| {}).await;
     let (claim, start) = (guard.claim(), clock::now());
-    let valid_until = claim.valid_until().unwrap();
-    let due = claim.final_warning_at().unwrap();
+    let valid_until = claim.lease().map(|lease| lease.valid_until()).unwrap();
+    let due = claim.lease().as_ref().map(final_warning_at).unwrap();
     assert_eq!(due + 10 * SECOND, valid_until);
     assert_eq!(report_final_warning(claim, start, valid_until), None, "no renewal has failed");
-    claim.record_renewal_failure(round_summary(&item(&guard, 1)));
+    claim.reports.record_renewal_failure(
+        round_summary(&item(&guard, 1)),
+        &claim.lease().unwrap(),
+        clock::now(),
+    );
     assert_eq!(
         report_final_warning(claim, start, valid_until),
         Some((due, claim.id, TimerKind::FinalWarning))
     );
-    assert!(claim.take_final_warning().is_some());
-    claim.record_renewal_failure(round_summary(&item(&guard, 1)));
+    assert!(claim.reports.take_final_warning(clock::now()).is_some());
+    claim.reports.record_renewal_failure(
+        round_summary(&item(&guard, 1)),
+        &claim.lease().unwrap(),
+        clock::now(),
+    );
     assert_eq!(report_final_warning(claim, due, valid_until), None);
-    assert!(claim.take_final_warning().is_none(), "the warning was already emitted");
+    assert!(
+        claim.reports.take_final_warning(clock::now()).is_none(),
+        "the warning was already emitted"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -413,13 +424,13 @@ async fn start_stop_cycles_do_not_accumulate_timers_or_messages() {
     let guard = fixture.lock_and_schedule("k").await;
     let claim = guard.claim();
     let restart = |_: &u32| {
-        claim.stop_renewal();
-        claim.start_renewal();
-        claim.request_renewal_timer()
+        claim.schedule.stop(claim.status());
+        claim.schedule.start(claim.status());
+        claim.schedule.request_renewal_timer()
     };
     for _ in 0..10 {
         assert_eq!((0..10).filter(restart).count(), 0, "the pending timer is reused");
-        claim.stop_renewal();
+        claim.schedule.stop(claim.status());
         assert!(fixture.next_batch().await.is_none());
         guard.extend(TTL).await.unwrap();
         assert_eq!((0..10).filter(restart).count(), 1, "the discarded timer is requested once");
@@ -432,7 +443,7 @@ async fn start_stop_cycles_do_not_accumulate_timers_or_messages() {
 #[tokio::test(start_paused = true)]
 async fn healing_does_not_prolong_lock_stopped_during_renewal() {
     let mut fixture = Fixture::new(3);
-    let guard = fixture.lock("k", TTL, |claim, _| claim.stop_renewal()).await;
+    let guard = fixture.lock("k", TTL, |claim, _| claim.schedule.stop(claim.status())).await;
     fixture.scheduler.add(guard.claim());
     fixture.delete_on_first_node(&guard).await;
     fixture.next_batch().await.unwrap().await;

@@ -1,0 +1,173 @@
+//! What has been logged or returned to the caller about a claim, so that each event is reported once.
+//!
+//! A loss is *reported* once it has been logged or returned to the caller. Dropping a guard with an unreported loss logs
+//! a warning.
+
+use std::{mem, sync::Mutex};
+
+use tracing::Span;
+
+use super::{
+    lease::{Lease, Status},
+    renewal_failures::RenewalFailures,
+    state::HoldEnd,
+    tally::RoundSummary,
+};
+use crate::{
+    error::LossReason,
+    metrics::{self, Label},
+    rt::{clock::LeaseInstant, lock},
+    targets,
+};
+
+/// The final warning about failing renewals is due when a tenth of the TTL is left.
+const FINAL_WARNING_DIVISOR: u32 = 10;
+
+#[derive(Debug, Default)]
+pub(crate) struct Reports(Mutex<ReportState>);
+
+#[derive(Debug, Default)]
+struct ReportState {
+    /// Covers the time for which the lock is held.
+    span: Option<Span>,
+    /// Set while renewals are failing. Boxed because that is rare.
+    renewal_failures: Option<Box<RenewalFailures>>,
+    /// Whether the loss was reported to `on_renewal` and the log.
+    is_loss_emitted: bool,
+    /// Whether dropping the guard after a loss logs a warning. True while the caller has the guard and no call has
+    /// returned the loss to the caller.
+    warns_on_drop: bool,
+    /// Whether the warning that the release is unconfirmed has been logged.
+    has_warned_unreleased: bool,
+    /// Whether the warning that no runtime is left to retry the release has been logged.
+    has_warned_orphaned: bool,
+}
+
+impl Reports {
+    /// The `hold` span, which covers the time for which the lock is held. If that is disabled, the span of the caller.
+    pub(crate) fn span(&self) -> Span {
+        lock(&self.0).span.clone().unwrap_or_else(Span::none)
+    }
+
+    pub(crate) fn set_span(&self, span: Span) {
+        lock(&self.0).span = Some(span);
+    }
+
+    /// Logs the end of the lock, if it was held, and closes its span.
+    pub(super) fn on_withdrawn(&self, key: &str, label: Label, hold_end: Option<HoldEnd>) {
+        let span = lock(&self.0).span.take().unwrap_or_else(Span::none);
+        let Some(HoldEnd { held_for, was_valid, is_forgotten }) = hold_end else { return };
+        metrics::record_hold_ended(label, held_for);
+        if !is_forgotten {
+            tracing::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
+        }
+    }
+
+    // Losses
+
+    /// Returns the reason for the loss, to be reported to `on_renewal` and the log. Later calls return `None`.
+    pub(crate) fn take_loss_event(&self, status: Status) -> Option<LossReason> {
+        let reason = status.loss()?;
+        (!mem::replace(&mut lock(&self.0).is_loss_emitted, true)).then_some(reason)
+    }
+
+    /// Like `take_loss_event`, but only for a loss about which dropping the guard must warn.
+    pub(crate) fn take_unreported_loss(&self, status: Status) -> Option<LossReason> {
+        status.loss().filter(|reason| *reason != LossReason::Closed)?;
+        let warns_on_drop = lock(&self.0).warns_on_drop;
+        warns_on_drop.then(|| self.take_loss_event(status))?
+    }
+
+    /// Sets whether dropping the guard after a loss logs a warning.
+    pub(crate) fn set_warns_on_drop(&self, enabled: bool) {
+        lock(&self.0).warns_on_drop = enabled;
+    }
+
+    /// Records that the loss, if there is one, is being returned to the caller. `on_renewal` is still notified.
+    pub(crate) fn mark_loss_returned(&self, status: Status) {
+        lock(&self.0).warns_on_drop &= status.loss().is_none();
+    }
+
+    pub(crate) fn is_loss_reported(&self, status: Status) -> bool {
+        let state = lock(&self.0);
+        status.loss().is_some() && (state.is_loss_emitted || !state.warns_on_drop)
+    }
+
+    // Renewal failures
+
+    /// Records that a renewal of `lease` failed. Returns whether to report the failure.
+    pub(crate) fn record_renewal_failure(
+        &self,
+        failure: RoundSummary,
+        lease: &Lease,
+        now: LeaseInstant,
+    ) -> bool {
+        let mut state = lock(&self.0);
+        let failures = state
+            .renewal_failures
+            .get_or_insert_with(|| RenewalFailures::new(failure.clone(), now).into());
+        failures.record(failure, now, final_warning_at(lease) <= now)
+    }
+
+    pub(crate) fn clear_renewal_failures(&self) {
+        lock(&self.0).renewal_failures = None;
+    }
+
+    /// Why the last renewal failed, if it did.
+    pub(crate) fn last_renewal_failure(&self) -> Option<RoundSummary> {
+        lock(&self.0).renewal_failures.as_ref().map(|failures| failures.last_summary())
+    }
+
+    /// Returns the last renewal failure for the final warning, unless that warning has already been given.
+    pub(crate) fn take_final_warning(&self, now: LeaseInstant) -> Option<RoundSummary> {
+        let mut state = lock(&self.0);
+        let failures = state.renewal_failures.as_mut()?;
+        // Near expiry (`true`), a report is due only if the final warning has not been given yet.
+        failures.should_repeat_report(now, true).then(|| failures.last_summary())
+    }
+
+    // Releases
+
+    /// Returns whether to warn that the release is not confirmed, which is only the first time.
+    pub(crate) fn take_unreleased_warning(&self) -> bool {
+        !mem::replace(&mut lock(&self.0).has_warned_unreleased, true)
+    }
+
+    /// Returns whether to warn that no runtime is left to retry the release, which is only the first time.
+    pub(crate) fn take_orphaned_warning(&self) -> bool {
+        !mem::replace(&mut lock(&self.0).has_warned_orphaned, true)
+    }
+
+    #[cfg(test)]
+    #[cfg(feature = "test-util")]
+    pub(crate) fn has_warned_unreleased(&self) -> bool {
+        lock(&self.0).has_warned_unreleased
+    }
+}
+
+/// When the final warning about failing renewals is due: shortly before the deadline, while the holder can still react.
+pub(crate) fn final_warning_at(lease: &Lease) -> LeaseInstant {
+    let margin = lease.renewal_ttl() / FINAL_WARNING_DIVISOR;
+    lease.valid_until.checked_sub(margin).unwrap_or(lease.valid_until)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::claim::lease::tests::{SECOND, lease};
+
+    #[test]
+    fn final_warning_is_tenth_of_ttl_before_deadline() {
+        let (lease, acquired_at) = lease();
+        assert_eq!(final_warning_at(&lease), acquired_at + 8 * SECOND);
+    }
+
+    #[test]
+    fn loss_event_is_returned_once_and_only_after_loss() {
+        let (reports, valid_until) = (Reports::default(), lease().0.valid_until);
+        assert_eq!(reports.take_loss_event(Status::Held { valid_until }), None);
+        let lost = Status::Lost(LossReason::Taken);
+        assert_eq!(reports.take_loss_event(lost), Some(LossReason::Taken));
+        assert_eq!(reports.take_loss_event(lost), None);
+    }
+}
