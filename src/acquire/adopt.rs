@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::attempt::{AttemptError, LockSpec};
+use super::{failure::AttemptError, spec::LockSpec};
 use crate::{
     claim::{
         command::{Command, Identity, KeyState, Response, TouchMode},

@@ -17,8 +17,10 @@
 pub(crate) mod adopt;
 pub(crate) mod any;
 pub(crate) mod attempt;
+mod failure;
 pub(crate) mod no_wait;
 pub(crate) mod policy;
+pub(crate) mod spec;
 mod turns;
 
 use std::{future::Future, slice::from_ref, sync::Arc};
@@ -28,12 +30,14 @@ use tracing::{Instrument, Span};
 
 use self::{
     any::{AnyOf, AttemptParams, ScanOptions},
-    attempt::{AttemptError, Fanout, LockSpec, attempt},
+    attempt::attempt,
+    failure::AttemptError,
     no_wait::attempt_retrying_splits,
     policy::{
         Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
         WaitPolicy, turn::TurnState,
     },
+    spec::{Fanout, LockSpec},
     turns::RequestedTurns,
 };
 use crate::{

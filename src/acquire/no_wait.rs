@@ -20,8 +20,11 @@ use tracing::Instrument;
 
 use super::{
     any::{AnyOf, AttemptParams, ScanOptions},
-    attempt::{AttemptError, Fanout, LockSpec, attempt},
-    attempt_key_or_group, attempt_span, record_result,
+    attempt::attempt,
+    attempt_key_or_group, attempt_span,
+    failure::AttemptError,
+    record_result,
+    spec::{Fanout, LockSpec},
     turns::RequestedTurns,
 };
 use crate::{

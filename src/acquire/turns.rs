@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::attempt::{AttemptError, LockSpec};
+use super::{failure::AttemptError, spec::LockSpec};
 use crate::{
     claim::command::Precedence,
     engine::{Engine, claim_guard::ClaimGuard, turns::TurnGuard},

@@ -225,6 +225,10 @@ impl RoundSummary {
         }
     }
 
+    pub(crate) const fn node_count(&self) -> usize {
+        self.reached + self.errors.len() + self.unheard
+    }
+
     /// Counts one node's result, and returns its value if it succeeded.
     pub(crate) fn record<T>(&mut self, result: Result<T, NodeError>) -> Option<T> {
         self.unheard -= 1;

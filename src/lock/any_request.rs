@@ -14,8 +14,8 @@ use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_fo
 use crate::{
     acquire::{
         any::AnyOf,
-        attempt::{Fanout, LockSpec},
         no_wait,
+        spec::{Fanout, LockSpec},
     },
     engine::Engine,
     error::{Error, Result},

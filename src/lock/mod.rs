@@ -23,7 +23,7 @@ use tracing::{Instrument, Span};
 
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
-    acquire::{self, any::AnyOf, attempt::LockSpec, policy},
+    acquire::{self, any::AnyOf, policy, spec::LockSpec},
     claim::{command::Precedence, options::Origin},
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,

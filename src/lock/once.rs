@@ -13,9 +13,8 @@ use super::{
 };
 use crate::{
     acquire::{
-        self,
-        attempt::{Fanout, LockSpec},
-        no_wait, policy,
+        self, no_wait, policy,
+        spec::{Fanout, LockSpec},
     },
     claim::ClaimState,
     error::{Error, Result},

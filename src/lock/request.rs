@@ -18,8 +18,9 @@ use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_fo
 use crate::Error;
 use crate::{
     acquire::{
-        attempt::{Fanout, LockSpec, attempt},
+        attempt::attempt,
         attempt_span, no_wait,
+        spec::{Fanout, LockSpec},
     },
     claim::command::Precedence,
     engine::{Engine, claim_guard::ClaimGuard},

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use self::search::SlotSearch;
 use super::{
-    attempt::{AttemptError, Fanout, Hints, LockSpec},
+    failure::{AttemptError, Hints},
     policy::Limits,
+    spec::{Fanout, LockSpec},
     turns::RequestedTurns,
 };
 use crate::{

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::AttemptParams;
 use crate::{
-    acquire::attempt::Fanout,
+    acquire::spec::Fanout,
     claim::tally::RoundSummary,
     engine::{Engine, outage::QuorumHealth},
     node::read::Peek,

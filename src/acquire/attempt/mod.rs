@@ -1,26 +1,25 @@
 //! A single attempt to acquire a lock.
 //!
-//! For `acquire_or_extend`, the attempt first tries to *join* a lock that the owner already holds, that is, to get
-//! another guard for it. Otherwise [`Voting`] sends the acquire command to the nodes. A node that grants the lock gives
-//! its *vote* and reports its fencing counter. Once a majority has reported the same value, that value is the fencing
-//! token and the lock is held. Nodes that reported less are *raised*: their counter is set to the highest report.
-//!
-//! The attempt's local state is its *claim*. A failed attempt is *undone* by releasing the votes that it has received.
-//! To *probe* is to send the acquire to one node first; see [`Fanout::ProbeFirst`].
+//! For `acquire_or_extend`, the attempt first tries to join a lock that the owner already holds. Otherwise [`Voting`]
+//! sends the acquire to the nodes, each of which reports its fencing counter with its vote. Once a majority has reported
+//! the same value, that value is the fencing token and the lock is held. A failed attempt is *undone* by releasing its
+//! votes.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tracing::Span;
 
-use super::adopt::join;
+use super::{
+    adopt::join,
+    failure::AttemptError,
+    spec::{Fanout, LockSpec},
+};
 use crate::{
     claim::{
-        Claim, ClaimState, FIRST_ROUND,
+        Claim, ClaimState,
         command::{Command, Identity, Precedence, TouchMode},
         fencing::TokenChoice,
-        options::{ClaimOptions, Origin, RenewalConfig},
-        refusal::NodeRefusal,
+        options::{ClaimOptions, Origin},
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -30,12 +29,9 @@ use crate::{
         outage::QuorumHealth,
         quorum::Quorum,
     },
-    error::{Error, Result, Waiter},
-    metrics::Label,
+    error::{Error, Result},
     rt::clock::{self, LeaseInstant},
-    types::{
-        attempt_id::AttemptId, key::Key, node_set::NodeSet, token::OwnerToken, validity::MIN_TTL,
-    },
+    types::{attempt_id::AttemptId, node_set::NodeSet, token::OwnerToken, validity::MIN_TTL},
 };
 
 /// How long to wait for the probed node before sending the acquire to the other nodes too.
@@ -227,11 +223,7 @@ impl<'a> Voting<'a> {
             // `run_once` must know whether the key is marked as done. One node's done mark is not conclusive, so in
             // that case the other nodes are queried despite the refusal.
             if has_refused && !(self.spec.is_run_once && may_be_done) {
-                return Err(if self.health().is_outage() {
-                    self.no_majority_error()
-                } else {
-                    self.contended_error()
-                });
+                return Err(self.claim.read(|state| AttemptError::refused_probe(self.spec, state)));
             }
         }
         self.send_acquire(remaining_nodes);
@@ -341,150 +333,8 @@ impl<'a> Voting<'a> {
         Ok(())
     }
 
-    /// Whether a majority is reachable, according to all replies to this attempt so far.
-    fn health(&self) -> QuorumHealth {
-        QuorumHealth::from_summary(self.claim.read(|state| state.round_summary(FIRST_ROUND)))
-    }
-
-    /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
     fn no_majority_error(&self) -> AttemptError {
-        let (is_decisive, is_split, summary) = self.claim.read(|state| {
-            (state.refusals().is_decisive(), state.is_split(), state.round_summary(FIRST_ROUND))
-        });
-        if is_decisive {
-            return self.contended_error();
-        }
-        let health = QuorumHealth::from_summary(summary.clone());
-        AttemptError {
-            error: summary.into_error(self.claim.key()),
-            hints: Hints::default(),
-            is_split,
-            failed_nodes: self.claim.read(ClaimState::failed_nodes),
-            blocker: None,
-            health,
-        }
-    }
-
-    /// Builds the `AlreadyHeld` error from the refusals received so far.
-    fn contended_error(&self) -> AttemptError {
-        self.claim.read(|state| {
-            let refusals = state.refusals();
-            // Find the key whose expiry would make a majority possible, assuming that every node that has neither
-            // refused nor failed will grant the next attempt.
-            let summary = state.round_summary(FIRST_ROUND);
-            let refused_or_failed = refusals.len() + summary.errors.len();
-            let blocker =
-                refusals.last_blocker(self.quorum.node_count().saturating_sub(refused_or_failed));
-            let retry_after = blocker.and_then(|refusal| refusal.expires_in);
-            let holder = blocker.and_then(|refusal| refusal.holder_name.clone());
-            let retry_soon = refusals.has_multiple_holders()
-                || state.has_votes()
-                || self.spec.join_existing && refusals.has_same_owner();
-            let key = self.claim.key().to_owned();
-            let is_done = refusals.is_done();
-            // A reader never yields to another reader.
-            let waiter =
-                if self.spec.key.is_shared { Waiter::Writer } else { Waiter::OlderRequest };
-            let is_behind_turn =
-                blocker.map_or_else(|| refusals.has_yielded(), NodeRefusal::is_turn);
-            let yielded_to = (is_behind_turn && !is_done).then_some(waiter);
-            let error = Error::AlreadyHeld { key, retry_after, holder, is_done, yielded_to };
-            AttemptError {
-                error,
-                hints: Hints {
-                    retry_soon,
-                    has_turn: refusals.has_turn(),
-                    has_yielded: refusals.has_yielded(),
-                    has_foreign_holder: refusals.has_foreign_holder(),
-                },
-                is_split: state.is_split(),
-                failed_nodes: state.failed_nodes(),
-                blocker: blocker.map(|refusal| refusal.lock_id.clone()),
-                health: QuorumHealth::from_summary(summary),
-            }
-        })
-    }
-}
-
-/// The key to lock and the options of the request.
-#[derive(Clone)]
-pub(crate) struct LockSpec {
-    pub(crate) key: Arc<Key>,
-    pub(crate) ttl: Duration,
-    /// The caller-supplied owner token. If it is `None`, each attempt generates its own.
-    pub(crate) owner: Option<OwnerToken>,
-    /// The holder name shown to other clients. It is part of a generated owner token, so it is unused if `owner` is
-    /// set.
-    pub(crate) holder: Option<Arc<str>>,
-    /// Whether to join a lock that the owner already holds (`acquire_or_extend`).
-    pub(crate) join_existing: bool,
-    /// Whether the request is for `run_once`, and so stops waiting if the key is marked as done.
-    pub(crate) is_run_once: bool,
-    /// Whether a failed attempt waits briefly for the replies that distinguish a split vote from a holder or a done mark.
-    pub(crate) must_identify_split: bool,
-    /// Whether the acquire is only buffered, so that the caller must call [`Quorum::flush`].
-    pub(crate) is_buffered: bool,
-    /// Whether a failure to reach a majority starts the time for which waiters tolerate an outage.
-    pub(crate) records_outage: bool,
-    /// The nodes that the next attempt leaves out, because they failed in the previous one.
-    pub(crate) skipped_nodes: NodeSet,
-    /// Whether the next attempt requests, yields to or ignores the turn.
-    pub(crate) precedence: Precedence,
-    /// The renewal settings, if the request has any.
-    pub(crate) renewal: Option<Arc<RenewalConfig>>,
-    /// The label of the lock in metrics and logs.
-    pub(crate) label: Label,
-    /// The parent of the lock's `hold` span.
-    pub(crate) caller_span: Span,
-}
-
-/// Which nodes an attempt is sent to first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fanout {
-    /// All nodes at once. Without contention this takes one round trip.
-    All,
-    /// Like `All`, but a failed attempt also waits until it is known whether a majority is reachable. With an even
-    /// number of nodes, refusals from half of them make the attempt fail before a majority has replied.
-    AllWithHealth,
-    /// The first node in the key's probe order, and then the others unless that node refuses. All clients probe the
-    /// same node, so those that it refuses take no votes away from the winner and have nothing to undo.
-    ProbeFirst,
-}
-
-/// The error of a failed attempt, with hints for scheduling the next one.
-#[derive(Debug)]
-pub(crate) struct AttemptError {
-    pub(crate) error: Error,
-    pub(crate) hints: Hints,
-    /// Whether the votes are split: a majority of the nodes replied, but no owner is known to hold a majority.
-    pub(super) is_split: bool,
-    /// The nodes that replied with an error or timed out.
-    pub(super) failed_nodes: NodeSet,
-    /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
-    pub(super) blocker: Option<String>,
-    /// Whether a majority of the nodes was reachable.
-    pub(super) health: QuorumHealth,
-}
-
-/// What the refusals of an attempt mean for the next one.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Hints {
-    /// Whether a retry is likely to succeed soon. Either competing attempts have split the votes and will all release
-    /// them, or another attempt of the same owner is acquiring a lock that this request can join.
-    pub(crate) retry_soon: bool,
-    /// Whether the request has the turn, so that it is the next to get the lock.
-    pub(super) has_turn: bool,
-    /// Whether the request was refused because an older waiter has the turn.
-    pub(super) has_yielded: bool,
-    /// Whether the holder may be another library, which publishes no release notice.
-    pub(super) has_foreign_holder: bool,
-}
-
-impl From<Error> for AttemptError {
-    fn from(error: Error) -> Self {
-        let health = QuorumHealth::from(&error);
-        let (hints, failed_nodes) = Default::default();
-        Self { error, hints, is_split: false, failed_nodes, blocker: None, health }
+        self.claim.read(|state| AttemptError::no_majority(self.spec, state))
     }
 }
 

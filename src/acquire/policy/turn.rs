@@ -15,7 +15,7 @@ use super::{
     Sleep, WaitPolicy,
 };
 use crate::{
-    acquire::attempt::{Fanout, Hints},
+    acquire::{failure::Hints, spec::Fanout},
     claim::command::Precedence,
 };
 

@@ -12,7 +12,7 @@ use std::{io, time::Duration};
 use tokio::time::advance;
 
 use super::{
-    attempt::Hints,
+    failure::Hints,
     policy::{Contention, DEFAULT_OUTAGE_TIMEOUT, FULL_ROUND_MAX_AGE, RACING},
     *,
 };

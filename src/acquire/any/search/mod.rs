@@ -23,8 +23,10 @@ use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
     acquire::{
         any::{AttemptParams, Failures},
-        attempt::{AttemptError, LockSpec, attempt},
+        attempt::attempt,
         attempt_span,
+        failure::AttemptError,
+        spec::LockSpec,
         turns::{MAX_TURNS, RequestedTurns},
     },
     claim::command::Precedence,

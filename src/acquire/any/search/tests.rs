@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     acquire::{
         any::tests::{keys, params},
-        attempt::Fanout::AllWithHealth,
+        spec::Fanout::AllWithHealth,
         tests::spec,
     },
     engine::tests::Fixture,

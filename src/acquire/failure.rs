@@ -1,0 +1,108 @@
+//! Turns the replies to a failed attempt into the caller's error, and into hints for the next attempt.
+
+use super::spec::LockSpec;
+use crate::{
+    claim::{ClaimState, FIRST_ROUND, refusal::NodeRefusal},
+    engine::outage::QuorumHealth,
+    error::{Error, Waiter},
+    types::node_set::NodeSet,
+};
+
+/// The error of a failed attempt, with hints for scheduling the next one.
+#[derive(Debug)]
+pub(crate) struct AttemptError {
+    pub(crate) error: Error,
+    pub(crate) hints: Hints,
+    /// Whether the votes are split: a majority of the nodes replied, but no owner is known to hold a majority.
+    pub(super) is_split: bool,
+    /// The nodes that replied with an error or timed out.
+    pub(super) failed_nodes: NodeSet,
+    /// An opaque identifier of the blocking lock, if any, to detect that the same lock blocks consecutive attempts.
+    pub(super) blocker: Option<String>,
+    /// Whether a majority of the nodes was reachable.
+    pub(super) health: QuorumHealth,
+}
+
+/// What the refusals of an attempt mean for the next one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Hints {
+    /// Whether a retry is likely to succeed soon. Either competing attempts have split the votes and will all release
+    /// them, or another attempt of the same owner is acquiring a lock that this request can join.
+    pub(crate) retry_soon: bool,
+    /// Whether the request has the turn, so that it is the next to get the lock.
+    pub(super) has_turn: bool,
+    /// Whether the request was refused because an older waiter has the turn.
+    pub(super) has_yielded: bool,
+    /// Whether the holder may be another library, which publishes no release notice.
+    pub(super) has_foreign_holder: bool,
+}
+
+impl From<Error> for AttemptError {
+    fn from(error: Error) -> Self {
+        let health = QuorumHealth::from(&error);
+        let (hints, failed_nodes) = Default::default();
+        Self { error, hints, is_split: false, failed_nodes, blocker: None, health }
+    }
+}
+
+impl AttemptError {
+    /// Returns `AlreadyHeld` if the refusals alone rule out a majority, and `Unavailable` otherwise.
+    pub(super) fn no_majority(spec: &LockSpec, state: &ClaimState) -> Self {
+        if state.refusals().is_decisive() {
+            return Self::contended(spec, state);
+        }
+        let summary = state.round_summary(FIRST_ROUND);
+        Self {
+            health: QuorumHealth::from_summary(summary.clone()),
+            error: summary.into_error(&spec.key.name),
+            hints: Hints::default(),
+            is_split: state.is_split(),
+            failed_nodes: state.failed_nodes(),
+            blocker: None,
+        }
+    }
+
+    /// The error of an attempt that ends because the probed node has refused.
+    pub(super) fn refused_probe(spec: &LockSpec, state: &ClaimState) -> Self {
+        if QuorumHealth::from_summary(state.round_summary(FIRST_ROUND)).is_outage() {
+            Self::no_majority(spec, state)
+        } else {
+            Self::contended(spec, state)
+        }
+    }
+
+    /// Builds the `AlreadyHeld` error from the refusals received so far.
+    fn contended(spec: &LockSpec, state: &ClaimState) -> Self {
+        let refusals = state.refusals();
+        // Find the key whose expiry would make a majority possible, assuming that every node that has neither
+        // refused nor failed will grant the next attempt.
+        let summary = state.round_summary(FIRST_ROUND);
+        let refused_or_failed = refusals.len() + summary.errors.len();
+        let blocker = refusals.last_blocker(summary.node_count().saturating_sub(refused_or_failed));
+        let retry_after = blocker.and_then(|refusal| refusal.expires_in);
+        let holder = blocker.and_then(|refusal| refusal.holder_name.clone());
+        let retry_soon = refusals.has_multiple_holders()
+            || state.has_votes()
+            || spec.join_existing && refusals.has_same_owner();
+        let key = spec.key.name.to_string();
+        let is_done = refusals.is_done();
+        // A reader never yields to another reader.
+        let waiter = if spec.key.is_shared { Waiter::Writer } else { Waiter::OlderRequest };
+        let is_behind_turn = blocker.map_or_else(|| refusals.has_yielded(), NodeRefusal::is_turn);
+        let yielded_to = (is_behind_turn && !is_done).then_some(waiter);
+        let error = Error::AlreadyHeld { key, retry_after, holder, is_done, yielded_to };
+        Self {
+            error,
+            hints: Hints {
+                retry_soon,
+                has_turn: refusals.has_turn(),
+                has_yielded: refusals.has_yielded(),
+                has_foreign_holder: refusals.has_foreign_holder(),
+            },
+            is_split: state.is_split(),
+            failed_nodes: state.failed_nodes(),
+            blocker: blocker.map(|refusal| refusal.lock_id.clone()),
+            health: QuorumHealth::from_summary(summary),
+        }
+    }
+}
