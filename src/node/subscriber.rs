@@ -36,6 +36,7 @@ use crate::{
 /// A connection that lasts at least this long resets the back-off.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
+/// The delay before reconnecting. It can be long because no caller waits for it.
 const BACKOFF: Backoff = Backoff::from_millis(50, 30_000);
 /// How many channels are subscribed in one round trip.
 const SUBSCRIBE_BATCH_SIZE: usize = 64;
@@ -262,7 +263,7 @@ async fn run(guard: &mut TaskGuard) {
                     "no release notices"
                 );
             }
-            sleep(backoff(failures)).await;
+            sleep(BACKOFF.delay(failures)).await;
             failures = failures.saturating_add(1);
         }
     }
@@ -456,11 +457,6 @@ impl fmt::Debug for SharedSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscriber").field("node", &self.name).finish_non_exhaustive()
     }
-}
-
-/// Returns the reconnect delay, which doubles from 50 ms to 30 s. It can be long because no caller waits for it.
-fn backoff(failures: u32) -> Duration {
-    BACKOFF.delay(failures)
 }
 
 /// One listener's subscription to the releases of a key.
