@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::ownership::ConnectId;
+use super::connect_task::ConnectId;
 use crate::{protocol::error::Failure, rt::lock, types::validity::majority_size};
 
 /// How long to wait for the remaining nodes once a majority has reported. It is short because a lock can be acquired

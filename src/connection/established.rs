@@ -371,7 +371,7 @@ impl Connection {
     }
 
     /// Returns why the connection was retired, or `None` if it is still in use.
-    pub(super) fn disconnect_reason(&self) -> Option<Disconnect> {
+    pub(super) fn retirement(&self) -> Option<Disconnect> {
         lock(&self.pipeline).disconnect.clone()
     }
 

@@ -16,7 +16,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `reconnect` | which connection is current; connecting, back-off and health checks |
-//! | `ownership` | which task connects, and the takeover if its runtime stops running it |
+//! | `connect_task` | which task connects, and the takeover if its runtime stops running it |
 //! | `established` | one open connection, the request types, and how requests are enqueued |
 //! | `pipeline` | the queue of unanswered requests and the write buffer |
 //! | `backlog` | holds back and sheds requests for a node that cannot keep up |
@@ -33,12 +33,12 @@
 
 mod backlog;
 mod breaker;
+mod connect_task;
 pub(crate) mod context;
 mod dispatch;
 pub(crate) mod duplicates;
 pub(crate) mod established;
 mod native_driver;
-mod ownership;
 mod pipeline;
 mod quarantine;
 mod reconnect;
@@ -166,7 +166,7 @@ impl ManagedConnection {
     /// Whether there is a connection that has not been retired. One that is in a health check counts too.
     pub(crate) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
-            Phase::Up(connection) => connection.disconnect_reason().is_none(),
+            Phase::Up(connection) => connection.retirement().is_none(),
             Phase::Checking(_) => true,
             Phase::Down(_) | Phase::Connecting { .. } => false,
         }

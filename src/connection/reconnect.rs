@@ -18,10 +18,10 @@ use tokio::{
 
 use super::{
     Shared,
+    connect_task::{ConnectId, ConnectTasks},
     context::DownReason,
     established::{Connection, OutgoingRequest, VoteEligibility},
     native_driver,
-    ownership::{ConnectId, Ownership},
     pipeline::{Disconnect, WriteBuffer},
     quarantine::{ServerRun, Topology, UptimeUnknown},
     redis_rs_driver,
@@ -47,7 +47,7 @@ pub(super) struct ConnectionState {
     /// Requests waiting for a connect or health check to finish, oldest first.
     pub(super) waiting_requests: VecDeque<OutgoingRequest>,
     /// Which task runs the connect or health check.
-    pub(super) ownership: Ownership,
+    pub(super) connect_tasks: ConnectTasks,
     /// Retired connections on which the server may still execute commands.
     retired_connections: Vec<Arc<Connection>>,
     /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
@@ -96,7 +96,7 @@ impl ConnectionState {
         Self {
             phase: Phase::Down(disconnect),
             waiting_requests: VecDeque::new(),
-            ownership: Ownership::default(),
+            connect_tasks: ConnectTasks::default(),
             retired_connections: Vec::new(),
             is_closing: false,
         }
@@ -159,7 +159,7 @@ impl ConnectionState {
     /// its health check, because replies to requests sent just before may still arrive.
     pub(super) fn is_current(&self, connection_id: ConnectionId) -> bool {
         self.current_connection().is_some_and(|current| {
-            current.connection_id == connection_id && current.disconnect_reason().is_none()
+            current.connection_id == connection_id && current.retirement().is_none()
         })
     }
 
@@ -174,7 +174,7 @@ impl ConnectionState {
     /// Moves to `Down` if the current connection has been retired.
     pub(super) fn set_down_if_retired(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
-        if let Some(disconnect) = connection.disconnect_reason() {
+        if let Some(disconnect) = connection.retirement() {
             let connection = connection.clone();
             self.keep_retired(connection);
             self.phase = Phase::Down(disconnect);
@@ -253,11 +253,11 @@ fn backoff(failure_count: u32) -> Duration {
 impl Shared {
     /// Spawns a task that runs `connect_attempt` on the background runtime, which may be the caller's. If that runtime
     /// shuts down, the connection ends with it, and the next caller opens another on its own runtime. If it stops
-    /// running the task, another runtime takes over (see [`ownership`](super::ownership)).
+    /// running the task, another runtime takes over (see [`connect_task`](super::connect_task)).
     pub(super) fn connect(self: &Arc<Self>, connect_attempt: ConnectAttempt) {
         let runtime = self.background.runtime();
         let runtime_id = runtime.as_ref().map(Handle::id);
-        let id = lock(&self.state).ownership.assign(connect_attempt.clone(), runtime_id);
+        let id = lock(&self.state).connect_tasks.assign(connect_attempt.clone(), runtime_id);
         let guard = ConnectGuard { shared: self.clone(), id, connect_attempt, result: None };
         // If there is no runtime, dropping the guard restores the idle connection, or else fails the waiting requests.
         let Some(runtime) = runtime else { return };
@@ -328,7 +328,7 @@ impl Shared {
     /// Creates the [`Connection`] and spawns its driver.
     fn establish(
         self: &Arc<Self>,
-        Connected { connection: opened, failover_watch }: Connected,
+        Connected { connection: opened, failover_watch: outdated }: Connected,
         failure_count: u32,
         eligibility: VoteEligibility,
     ) -> Arc<Connection> {
@@ -353,7 +353,7 @@ impl Shared {
                     stream.reader,
                     stream.received,
                 );
-                spawn_driver(driver.run(), &connection, failover_watch);
+                spawn_driver(driver.run(), &connection, outdated);
                 connection
             }
             RawConnection::RedisRs(transport) => {
@@ -366,7 +366,7 @@ impl Shared {
                     transport,
                     max_in_flight,
                 );
-                spawn_driver(driver.run(), &connection, failover_watch);
+                spawn_driver(driver.run(), &connection, outdated);
                 connection
             }
         }
@@ -419,22 +419,22 @@ impl Shared {
     }
 }
 
-/// Spawns a connection's driver. If the `failover_watch` future completes, the master has changed and the connection is
-/// retired. That future is dropped when the driver exits.
+/// Spawns a connection's driver. The connection is retired when `outdated` completes, which means that the master has
+/// changed or the certificates were renewed. That future is dropped when the driver exits.
 fn spawn_driver(
     driver: impl Future<Output = ()> + Send + 'static,
     connection: &Arc<Connection>,
-    failover_watch: Option<FailoverWatch>,
+    outdated: Option<FailoverWatch>,
 ) {
     let runtime = Handle::current();
-    let Some(failover_watch) = failover_watch else { return rt::spawn(&runtime, driver) };
+    let Some(outdated) = outdated else { return rt::spawn(&runtime, driver) };
     let connection = connection.clone();
     rt::spawn(&runtime, async move {
         let mut driver = pin!(driver);
         tokio::select! {
-            // Poll `failover_watch` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
+            // Poll `outdated` first. Otherwise a busy driver could use up the task's tokio budget and starve it.
             biased;
-            () = failover_watch => connection.mark_replaced(),
+            () = outdated => connection.mark_replaced(),
             () = &mut driver => return,
         }
         // Commands in flight still need their replies, or their undo.
@@ -446,7 +446,7 @@ impl Connection {
     /// Whether the server replies to a `PING` before it times out, and the connection has not been retired.
     async fn is_alive(&self) -> bool {
         // An error reply also shows that the connection works.
-        self.send_query(cmd("PING")).await.is_ok() && self.disconnect_reason().is_none()
+        self.send_query(cmd("PING")).await.is_ok() && self.retirement().is_none()
     }
 }
 
@@ -465,7 +465,7 @@ impl ConnectGuard {
     async fn run(mut self) {
         let (shared, id) = (self.shared.clone(), self.id);
         let ConnectAttempt { failure_count, idle_connection } = self.connect_attempt.clone();
-        let superseded = poll_fn(|_| match lock(&shared.state).ownership.record_progress(id) {
+        let superseded = poll_fn(|_| match lock(&shared.state).connect_tasks.record_progress(id) {
             true => Poll::Pending,
             false => Poll::Ready(()),
         });
@@ -562,7 +562,7 @@ impl ConnectGuard {
 
 impl Drop for ConnectGuard {
     fn drop(&mut self) {
-        if !lock(&self.shared.state).ownership.finish(self.id) {
+        if !lock(&self.shared.state).connect_tasks.finish(self.id) {
             return self.discard_result();
         }
         self.apply_result();

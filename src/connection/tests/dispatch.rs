@@ -74,7 +74,7 @@ fn readonly_reply_retires_connection_except_on_cluster() {
     for is_single_server in [SINGLE_SERVER, CLUSTER] {
         let connection = driverless(is_single_server);
         exchange(&connection, command(&claim(), ACQUIRE), "-READONLY replica\r\n");
-        assert_eq!(connection.disconnect_reason().is_some(), is_single_server);
+        assert_eq!(connection.retirement().is_some(), is_single_server);
         assert_eq!(connection.failure_count(), u32::from(is_single_server));
     }
 }
@@ -91,7 +91,7 @@ fn broken_cluster_shard_causes_no_backoff() {
         connection
             .on_replies(0, Err(error.into()), clock::now(), &mut Deferred::default())
             .unwrap();
-        assert_eq!(connection.disconnect_reason().unwrap().failure_count, failures);
+        assert_eq!(connection.retirement().unwrap().failure_count, failures);
         assert_eq!(connection.is_broken(), is_single_server, "other servers may still answer");
     }
 }

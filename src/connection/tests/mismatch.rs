@@ -23,7 +23,7 @@ async fn assert_closes(connection: &Connection, mut server: DuplexStream, case: 
     server.write_all(format!("{}+OK\r\n", case.1).as_bytes()).await.unwrap();
     sleep(TICK).await;
     assert!(connection.is_broken(), "{case:?}");
-    assert!(matches!(connection.disconnect_reason().unwrap().cause, Failure::MismatchedReply));
+    assert!(matches!(connection.retirement().unwrap().cause, Failure::MismatchedReply));
     for claim in claims {
         assert!(!claim.read(|state| state.has_votes()));
         claim.withdraw();

@@ -196,7 +196,7 @@ async fn disconnect_completes_pending_requests_and_rejects_later_ones() {
         assert!(result.is_ok() || result.unwrap_err().breaks_connection());
         // Let the driver exit after it has delivered the result.
         yield_now().await;
-        assert!(get(&connection, &[1]).await.is_err() && connection.disconnect_reason().is_some());
+        assert!(get(&connection, &[1]).await.is_err() && connection.retirement().is_some());
     }
 }
 
@@ -239,17 +239,17 @@ async fn request_timeout_restarts_with_each_reply() {
     assert!(matches!(last.await, Err(Failure::TimedOut(_))));
     let waited = clock::now() - last_received;
     assert!(waited >= NODE_TIMEOUT && waited < NODE_TIMEOUT * 3 / 2, "{waited:?}");
-    assert!(connection.disconnect_reason().is_none(), "one timeout must not retire it");
+    assert!(connection.retirement().is_none(), "one timeout must not retire it");
 }
 
 #[tokio::test(start_paused = true)]
 async fn three_consecutive_timeouts_retire_connection() {
     let (connection, _server) = connection(1 << 10);
     for call in 1..=3 {
-        assert!(connection.disconnect_reason().is_none());
+        assert!(connection.retirement().is_none());
         assert!(matches!(get(&connection, &[call]).await, Err(Failure::TimedOut(_))));
     }
-    let disconnect = connection.disconnect_reason().unwrap();
+    let disconnect = connection.retirement().unwrap();
     assert!(disconnect.failure_count > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
 }
 
@@ -266,7 +266,7 @@ fn caller_times_out_request_when_driver_is_stalled() {
             connection.time_out_if_driver_stalled();
         }
     });
-    assert!(connection.disconnect_reason().is_some());
+    assert!(connection.retirement().is_some());
 }
 
 /// A health check can start between an acquire and its reply.

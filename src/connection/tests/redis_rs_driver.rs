@@ -49,7 +49,7 @@ async fn acquire_withdrawn_before_driver_runs_is_not_sent() {
     send(&connection, command(&claim, ACQUIRE));
     claim.withdraw();
     assert_receives_nothing(&mut server).await;
-    assert!(connection.disconnect_reason().is_none());
+    assert!(connection.retirement().is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,7 +61,7 @@ async fn acquire_on_closed_connection_needs_no_undo() {
     send(&connection, command(&claim, ACQUIRE));
     sleep(TICK).await;
     claim.withdraw();
-    assert!(connection.disconnect_reason().is_some() && claim.nodes_to_release().is_empty());
+    assert!(connection.retirement().is_some() && claim.nodes_to_release().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

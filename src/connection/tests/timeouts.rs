@@ -43,7 +43,7 @@ async fn driver_counts_as_stalled_only_if_late_and_not_receiving() {
         for (time, is_retired) in [(grace, false), (TICK, true)] {
             sleep(time).await;
             connection.time_out_if_driver_stalled();
-            assert_eq!(connection.disconnect_reason().is_some(), is_retired, "{received_after:?}");
+            assert_eq!(connection.retirement().is_some(), is_retired, "{received_after:?}");
         }
     }
 }

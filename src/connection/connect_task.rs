@@ -1,13 +1,13 @@
 //! Which task runs a node's connect or health check, and how another runtime takes over if that task stalls.
 //!
-//! The *owner* is a task on the runtime of the caller that needed the connection. That runtime may stop running tasks
+//! The *active* task runs on the runtime of the caller that needed the connection. That runtime may stop running tasks
 //! at any time, as a current-thread runtime does when `block_on` returns. So every other runtime that depends on the
 //! connect gets a *standby* task: the runtimes of later callers, and that of the manager's background task. A standby
-//! starts the connect again if the owner has not been polled for two ticks. A connect that merely waits for a slow
+//! starts the connect again if the active task has not been polled for two ticks. A connect that merely waits for a slow
 //! server keeps ticking, and is not interrupted.
 //!
-//! The old owner is then *superseded*. Only the owner may send the waiting requests or change the phase, so requests
-//! keep their order (safety rule 2 in docs/proofs.md), however late a superseded task wakes up.
+//! The old task is then *superseded*. Only the active task may send the waiting requests or change the phase, so
+//! requests keep their order (safety rule 2 in docs/proofs.md), however late a superseded task wakes up.
 
 use std::{
     sync::{Arc, Weak},
@@ -24,32 +24,32 @@ use crate::rt::{self, lock};
 
 /// The longest tick, so that a long node timeout does not delay a takeover.
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// An owner has stalled if it has not been polled for this many ticks.
+/// An active task has stalled if it has not been polled for this many ticks.
 const STALLED_AFTER_TICKS: u32 = 2;
 
 /// Numbers the connects and health checks of one node, in the order in which they were started.
 pub(super) type ConnectId = u64;
 
 #[derive(Default)]
-pub(super) struct Ownership {
-    owner: Option<Owner>,
+pub(super) struct ConnectTasks {
+    active: Option<ActiveTask>,
     last_id: ConnectId,
-    /// Takeovers since a connect last finished. Each doubles the time after which an owner counts as stalled, so that two
-    /// runtimes cannot supersede each other forever if a step of connecting blocks its thread.
+    /// Takeovers since a connect last finished. Each doubles the time after which an active task counts as stalled,
+    /// so that two runtimes cannot supersede each other forever if a step of connecting blocks its thread.
     takeover_count: u32,
     /// The runtimes that have a standby task, at most one each. An entry is alive for as long as its task.
     standbys: Vec<Weak<runtime::Id>>,
 }
 
-struct Owner {
+struct ActiveTask {
     id: ConnectId,
     connect_attempt: ConnectAttempt,
     runtime: Option<runtime::Id>,
     last_polled_at: Instant,
 }
 
-impl Ownership {
-    /// Records a new owner that is about to be spawned on `runtime`.
+impl ConnectTasks {
+    /// Records a new active task that is about to be spawned on `runtime`.
     pub(super) fn assign(
         &mut self,
         connect_attempt: ConnectAttempt,
@@ -57,43 +57,47 @@ impl Ownership {
     ) -> ConnectId {
         self.last_id += 1;
         let id = self.last_id;
-        self.owner = Some(Owner { id, connect_attempt, runtime, last_polled_at: Instant::now() });
+        self.active =
+            Some(ActiveTask { id, connect_attempt, runtime, last_polled_at: Instant::now() });
         id
     }
 
     /// Records that the task `id` is being polled. Returns `false` if it has been superseded.
     pub(super) fn record_progress(&mut self, id: ConnectId) -> bool {
-        let owner = self.owner.as_mut().filter(|owner| owner.id == id);
-        owner.map(|owner| owner.last_polled_at = Instant::now()).is_some()
+        let task = self.active.as_mut().filter(|task| task.id == id);
+        task.map(|task| task.last_polled_at = Instant::now()).is_some()
     }
 
     /// Returns `false` if the task `id` has been superseded. Otherwise it no longer can be, and must apply its result.
     pub(super) fn finish(&mut self, id: ConnectId) -> bool {
-        let is_owner = self.owner.take_if(|owner| owner.id == id).is_some();
-        if is_owner {
+        let is_active = self.active.take_if(|task| task.id == id).is_some();
+        if is_active {
             self.takeover_count = 0;
         }
-        is_owner
+        is_active
     }
 
-    /// Supersedes an owner on another runtime that has not been polled for `limit`. The caller must start the returned
+    /// Supersedes an active task on another runtime that has not been polled for `limit`. The caller must start the returned
     /// connect.
     fn take_stalled(&mut self, runtime: runtime::Id, limit: Duration) -> Option<ConnectAttempt> {
         let limit = limit.saturating_mul(2_u32.saturating_pow(self.takeover_count));
-        let is_stalled = |owner: &mut Owner| {
-            owner.runtime != Some(runtime) && owner.last_polled_at.elapsed() >= limit
+        let is_stalled = |task: &mut ActiveTask| {
+            task.runtime != Some(runtime) && task.last_polled_at.elapsed() >= limit
         };
-        let owner = self.owner.take_if(is_stalled)?;
+        let task = self.active.take_if(is_stalled)?;
         self.takeover_count = self.takeover_count.saturating_add(1);
-        Some(owner.connect_attempt)
+        Some(task.connect_attempt)
     }
 
     /// Registers a standby for `runtime` until the returned value is dropped. Returns `None` if that runtime already
-    /// has the owner or a standby.
+    /// has the active task or a standby.
     fn add_standby(&mut self, runtime: runtime::Id) -> Option<Arc<runtime::Id>> {
         self.standbys.retain(|standby| standby.strong_count() > 0);
-        let has_owner = self.owner.as_ref().is_some_and(|owner| owner.runtime == Some(runtime));
-        if has_owner || self.standbys.iter().filter_map(Weak::upgrade).any(|id| *id == runtime) {
+        let has_active_task =
+            self.active.as_ref().is_some_and(|task| task.runtime == Some(runtime));
+        if has_active_task
+            || self.standbys.iter().filter_map(Weak::upgrade).any(|id| *id == runtime)
+        {
             return None;
         }
         let registration = Arc::new(runtime);
@@ -103,7 +107,7 @@ impl Ownership {
 }
 
 impl Shared {
-    /// How often the owner and the standbys wake up.
+    /// How often the active task and the standbys wake up.
     pub(super) fn tick_interval(&self) -> Duration {
         MAX_TICK_INTERVAL.min(self.context.node_timeout / 4)
     }
@@ -115,7 +119,7 @@ impl Shared {
         if !state.is_connecting() {
             return;
         }
-        let Some(registration) = state.ownership.add_standby(runtime.id()) else { return };
+        let Some(registration) = state.connect_tasks.add_standby(runtime.id()) else { return };
         drop(state);
         rt::spawn(&runtime, stand_by(Arc::downgrade(self), registration, self.tick_interval()));
     }
@@ -131,7 +135,7 @@ async fn stand_by(shared: Weak<Shared>, registration: Arc<runtime::Id>, tick_int
                 // Unregister under the mutex, so that the next connect does not rely on this task.
                 return drop(registration);
             }
-            state.ownership.take_stalled(*registration, tick_interval * STALLED_AFTER_TICKS)
+            state.connect_tasks.take_stalled(*registration, tick_interval * STALLED_AFTER_TICKS)
         };
         if let Some(connect_attempt) = stalled {
             shared.connect(connect_attempt);
@@ -150,12 +154,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_takeover_doubles_stall_limit() {
         let limit = Duration::from_millis(100);
-        let mut ownership = Ownership::default();
+        let mut connect_tasks = ConnectTasks::default();
         let connect_attempt = ConnectAttempt { failure_count: 0, idle_connection: None };
         for expected in [1, 2, 4] {
-            ownership.assign(connect_attempt.clone(), None);
+            connect_tasks.assign(connect_attempt.clone(), None);
             let mut waited = 0;
-            while ownership.take_stalled(Handle::current().id(), limit).is_none() {
+            while connect_tasks.take_stalled(Handle::current().id(), limit).is_none() {
                 advance(limit).await;
                 waited += 1;
             }
