@@ -11,8 +11,9 @@ use std::{collections::VecDeque, mem};
 
 use super::{
     context::Deferred,
-    established::{Connection, OutgoingRequest},
+    established::Connection,
     pipeline::{MAX_IN_FLIGHT, Pipeline},
+    request::OutgoingRequest,
 };
 use crate::{
     claim::wait::Condition,

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::established::{OutgoingRequest, Query, Replies};
+use super::request::{OutgoingRequest, Query, Replies};
 use crate::{
     claim::{
         Claim, Progress, Wakeups,

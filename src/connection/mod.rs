@@ -31,6 +31,7 @@
 //! Mutexes are locked in this order: connection state, pipeline, claim. Callers are woken only after all three are
 //! unlocked.
 
+mod admission;
 mod backlog;
 mod breaker;
 mod connect_task;
@@ -43,6 +44,9 @@ mod pipeline;
 mod quarantine;
 mod reconnect;
 mod redis_rs_driver;
+mod request;
+mod timeouts;
+mod write_buffer;
 
 use std::{
     convert::Infallible,
@@ -64,9 +68,10 @@ use tokio::{
 use self::{
     context::{NodeContext, OnProgress, ReachabilityLog},
     duplicates::DuplicateDetector,
-    established::{ClaimCommand, OutgoingRequest, Query, Replies, SendError, WriteMode},
+    established::{SendError, WriteMode},
     quarantine::RestartTracker,
     reconnect::{ConnectionState, Phase, Routing},
+    request::{ClaimCommand, OutgoingRequest, Query, Replies},
 };
 use crate::{
     claim::{

@@ -13,10 +13,8 @@ use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{
-    context::Deferred,
-    dispatch::RequestTimer,
-    established::{Connection, Reply},
-    pipeline::ReplyMismatch,
+    context::Deferred, established::Connection, pipeline::ReplyMismatch, request::Reply,
+    timeouts::RequestTimer,
 };
 use crate::{
     protocol::{error::Failure, resp},

@@ -10,7 +10,7 @@ use std::{
     task::Poll, time::Duration,
 };
 
-use redis::{ErrorKind, RedisError, Value, cmd, from_redis_value};
+use redis::cmd;
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep, timeout},
@@ -18,13 +18,15 @@ use tokio::{
 
 use super::{
     Shared,
+    admission::VoteEligibility,
     connect_task::{ConnectId, ConnectTasks},
     context::DownReason,
-    established::{Connection, OutgoingRequest, VoteEligibility},
+    established::Connection,
     native_driver,
-    pipeline::{Disconnect, WriteBuffer},
-    quarantine::{ServerRun, Topology, UptimeUnknown},
+    pipeline::Disconnect,
     redis_rs_driver,
+    request::OutgoingRequest,
+    write_buffer::WriteBuffer,
 };
 use crate::{
     claim::command::ConnectionId,
@@ -308,21 +310,8 @@ impl Shared {
         id: ConnectId,
         failure_count: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let pending_check = self.duplicates.start_check(self.context.index, id);
-        let mut connected =
-            self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
-        self.context.database.record(connected.connection.database());
-        let runs = self.fetch_runs_if_needed(&mut connected).await?;
-        // The quarantine is computed from the time of the reply, not of the request, so that it cannot end too early:
-        // the server may have read its uptime just before replying.
-        let quarantined_until = self.quarantined_until(&runs)?;
-        let run_ids = runs.into_iter().filter_map(|run| run.id).collect();
-        let exclusion_cause = pending_check.finish(run_ids, self.optional_step_timeout()).await;
-        Ok(self.establish(
-            connected,
-            failure_count,
-            VoteEligibility { quarantined_until, exclusion_cause },
-        ))
+        let (connected, eligibility) = self.connect_and_check(id).await?;
+        Ok(self.establish(connected, failure_count, eligibility))
     }
 
     /// Creates the [`Connection`] and spawns its driver.
@@ -372,49 +361,8 @@ impl Shared {
         }
     }
 
-    /// Fetches run IDs and uptimes if they are needed. The restart quarantine requires them, but duplicate detection
-    /// tolerates a server that does not report them.
-    async fn fetch_runs_if_needed(
-        &self,
-        connected: &mut Connected,
-    ) -> Result<Vec<ServerRun>, Failure> {
-        let opened = &mut connected.connection;
-        if self.restart_quarantine.is_some() {
-            return Ok(fetch_runs(opened).await?);
-        }
-        if !self.duplicates.has_multiple_nodes() {
-            return Ok(Vec::new());
-        }
-        if opened.is_cluster() {
-            // One unresponsive server must not delay the rest of the cluster.
-            let result = timeout(self.optional_step_timeout(), fetch_runs(opened)).await;
-            return Ok(result.map(Result::unwrap_or_default).unwrap_or_default());
-        }
-        match fetch_runs(opened).await {
-            Err(error) if error.is_unrecoverable_error() => {
-                // Some proxies close the connection on a command that they do not support.
-                *connected =
-                    self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
-                Ok(Vec::new())
-            }
-            result => Ok(result.unwrap_or_default()),
-        }
-    }
-
-    /// Returns until when the server must not grant locks because it has restarted. Fails if its uptime is unknown.
-    fn quarantined_until(&self, runs: &[ServerRun]) -> Result<Option<Instant>, Failure> {
-        let (Some(duration), [run]) = (self.restart_quarantine, runs) else { return Ok(None) };
-        let topology =
-            if self.connector.has_failover() { Topology::Failover } else { Topology::SingleServer };
-        let until = self.restarts.quarantined_until(&self.context.name, topology, run, duration);
-        until.map_err(|UptimeUnknown| {
-            let message = "the server does not report its uptime";
-            Failure::Redis((ErrorKind::UnexpectedReturnType, message).into())
-        })
-    }
-
     /// Returns the timeout for the optional steps of connecting: the health check and the detection of duplicate nodes.
-    fn optional_step_timeout(&self) -> Duration {
+    pub(super) fn optional_step_timeout(&self) -> Duration {
         MAX_CHECK_TIMEOUT.min(self.context.node_timeout / 4)
     }
 }
@@ -567,16 +515,4 @@ impl Drop for ConnectGuard {
         }
         self.apply_result();
     }
-}
-
-/// Fetches the run ID and uptime of the server, or of each master of a cluster.
-async fn fetch_runs(opened: &mut RawConnection) -> Result<Vec<ServerRun>, RedisError> {
-    let infos: Vec<String> = match opened.query(cmd("INFO").arg("server")).await? {
-        Value::Map(infos) => {
-            let infos = infos.into_iter().map(|(_address, info)| from_redis_value(info));
-            infos.collect::<Result<_, _>>()?
-        }
-        info => vec![from_redis_value(info)?],
-    };
-    Ok(infos.iter().map(|info| ServerRun::parse(info)).collect())
 }

@@ -19,9 +19,10 @@ use tokio::task::unconstrained;
 use super::{
     Shared,
     context::Deferred,
-    dispatch::RequestTimer,
-    established::{Connection, OutgoingRequest, Replies, WriteMode},
+    established::{Connection, WriteMode},
     pipeline::{Pipeline, ReplyMismatch},
+    request::{OutgoingRequest, Replies},
+    timeouts::RequestTimer,
 };
 use crate::{
     protocol::error::Failure,

@@ -19,10 +19,12 @@ use tokio::{
 };
 
 use super::{
+    admission::VoteEligibility,
     context::{Deferred, ReachabilityLog},
-    established::{Connection, Replies, VoteEligibility},
+    established::Connection,
     native_driver::NativeDriver,
-    pipeline::{BATCH_THRESHOLD, FLUSH_BYTES, MAX_IN_FLIGHT, WriteBuffer},
+    pipeline::{BATCH_THRESHOLD, FLUSH_BYTES, MAX_IN_FLIGHT},
+    write_buffer::WriteBuffer,
     *,
 };
 use crate::{

@@ -3,7 +3,7 @@
 use std::task::{Context, Waker};
 
 use super::*;
-use crate::connection::{dispatch::RequestTimer, pipeline::NextTimeout};
+use crate::connection::{pipeline::NextTimeout, timeouts::RequestTimer};
 
 /// Checks the timer, and returns how many requests timed out.
 fn check(timer: &mut RequestTimer, connection: &Connection) -> usize {
