@@ -5,7 +5,8 @@
 //! [`quarantine`](super::quarantine) the second, if it is configured.
 //!
 //! Both checks run on each new connection before it takes any request. Once is enough for a single server, which
-//! cannot restart while the connection is open. A request that fails the checks is never sent, so it cannot yield a vote.
+//! cannot restart while the connection is open. `Connection::enqueue` applies the result to each request, and one
+//! that it rejects is never sent, so it cannot yield a vote.
 
 use redis::{ErrorKind, RedisError, Value, cmd, from_redis_value};
 use tokio::time::{Instant, timeout};
@@ -14,18 +15,40 @@ use super::{
     Shared,
     connect_task::ConnectId,
     quarantine::{ServerRun, Topology, UptimeUnknown},
+    request::OutgoingRequest,
 };
 use crate::{
+    claim::command::Command,
     protocol::error::Failure,
     transport::{Connected, redis_rs::RawConnection},
 };
 
 /// Whether the server behind a connection may vote. Determined while connecting.
-pub(super) struct VoteEligibility {
+pub(super) struct Admission {
     /// If the server has restarted recently, the time until which it must not grant locks.
     pub(super) quarantined_until: Option<Instant>,
     /// Why the server must not vote at all. Set if two nodes were found to be the same server.
     pub(super) exclusion_cause: Option<Failure>,
+}
+
+impl Admission {
+    /// Fails if the server must not vote, and the reply to `request` would count towards a majority.
+    pub(super) fn check_exclusion(&self, request: &OutgoingRequest) -> Result<(), Failure> {
+        match &self.exclusion_cause {
+            Some(cause) if request.counts_towards_quorum() => Err(cause.clone()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the server has restarted recently, and `command` could create a key.
+    pub(super) fn check_quarantine(&self, command: Command) -> Result<(), Failure> {
+        let Some(until) = self.quarantined_until else { return Ok(()) };
+        let remaining = until.saturating_duration_since(Instant::now());
+        if command.may_grant() && !remaining.is_zero() {
+            return Err(Failure::Quarantined(remaining));
+        }
+        Ok(())
+    }
 }
 
 impl Shared {
@@ -33,7 +56,7 @@ impl Shared {
     pub(super) async fn connect_and_check(
         &self,
         id: ConnectId,
-    ) -> Result<(Connected, VoteEligibility), Failure> {
+    ) -> Result<(Connected, Admission), Failure> {
         let pending_check = self.duplicates.start_check(self.context.index, id);
         let mut connected =
             self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
@@ -44,7 +67,7 @@ impl Shared {
         let quarantined_until = self.quarantined_until(&runs)?;
         let run_ids = runs.into_iter().filter_map(|run| run.id).collect();
         let exclusion_cause = pending_check.finish(run_ids, self.optional_step_timeout()).await;
-        Ok((connected, VoteEligibility { quarantined_until, exclusion_cause }))
+        Ok((connected, Admission { quarantined_until, exclusion_cause }))
     }
 
     /// Fetches run IDs and uptimes if they are needed. The restart quarantine requires them, but duplicate detection

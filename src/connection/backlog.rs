@@ -1,11 +1,12 @@
-//! Holds requests back while a connection has [`MAX_IN_FLIGHT`] requests in flight, and sheds those that become useless.
+//! Holds requests back while a connection has [`MAX_IN_FLIGHT`] requests in flight, and sheds those that become
+//! useless.
 //!
-//! Callers go on as soon as a majority has replied, so nothing slows them down to the pace of a slow node. Without shedding,
-//! the requests for that node would pile up without limit.
+//! Callers go on as soon as a majority has replied, so nothing slows them down to the pace of a slow node. Without
+//! shedding, the requests for that node would pile up without limit.
 //!
-//! A command in the backlog is not yet recorded as in flight on its *claim* (the local state of one lock attempt). So if the
-//! lock is released meanwhile, neither the command nor a release is sent to this node. Requests leave the backlog in order,
-//! so a release still cannot overtake an earlier command (safety rule 2 in docs/proofs.md).
+//! A command in the backlog is not yet recorded as in flight on its claim. So if the lock is released meanwhile,
+//! neither the command nor a release is sent to this node. Requests leave the backlog in order, so a release still
+//! cannot overtake an earlier command (safety rule 2 in docs/proofs.md).
 
 use std::{collections::VecDeque, mem};
 
@@ -37,7 +38,7 @@ impl Connection {
         if pipeline.backlog.requests.is_empty() {
             return;
         }
-        let limit = if pipeline.disconnect.is_some() { usize::MAX } else { MAX_IN_FLIGHT };
+        let limit = if !pipeline.status.is_open() { usize::MAX } else { MAX_IN_FLIGHT };
         self.drain_backlog_up_to(limit, pipeline, deferred);
         self.purge_backlog(&mut pipeline.backlog, deferred);
     }
@@ -50,7 +51,7 @@ impl Connection {
         deferred: &mut Deferred,
     ) {
         let now = clock::now();
-        while pipeline.in_flight_count() < limit
+        while pipeline.queue.in_flight_count() < limit
             && let Some(request) = pipeline.backlog.requests.pop_front()
         {
             let result = match self.reason_to_shed(&request, now) {
@@ -63,8 +64,8 @@ impl Connection {
         }
     }
 
-    /// Sheds useless requests from the whole backlog, where they may be stuck behind requests that are still needed. Takes
-    /// amortized constant time per request.
+    /// Sheds useless requests from the whole backlog, where they may be stuck behind requests that are still needed.
+    /// Takes amortized constant time per request.
     fn purge_backlog(&self, backlog: &mut Backlog, deferred: &mut Deferred) {
         backlog.low_water_mark = backlog.low_water_mark.min(backlog.requests.len());
         if backlog.requests.is_empty() {
@@ -85,8 +86,8 @@ impl Connection {
 
     /// Returns the failure to report for `request`, if it is no longer worth sending.
     ///
-    /// A request that no caller needs is still sent within the node timeout, so that a node that is only briefly behind gets
-    /// its copy of each lock. A request whose caller still waits is never shed.
+    /// A request that no caller needs is still sent within the node timeout, so that a node that is only briefly behind
+    /// gets its copy of each lock. A request whose caller still waits is never shed.
     fn reason_to_shed(&self, request: &OutgoingRequest, now: LeaseInstant) -> Option<Failure> {
         let is_overdue = request.sent_at() + self.context.node_timeout <= now;
         let is_useless = match request {

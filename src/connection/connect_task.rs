@@ -3,8 +3,8 @@
 //! The *active* task runs on the runtime of the caller that needed the connection. That runtime may stop running tasks
 //! at any time, as a current-thread runtime does when `block_on` returns. So every other runtime that depends on the
 //! connect gets a *standby* task: the runtimes of later callers, and that of the manager's background task. A standby
-//! starts the connect again if the active task has not been polled for two ticks. A connect that merely waits for a slow
-//! server keeps ticking, and is not interrupted.
+//! starts the connect again if the active task has not been polled for two ticks. A connect that merely waits for a
+//! slow server keeps ticking, and is not interrupted.
 //!
 //! The old task is then *superseded*. Only the active task may send the waiting requests or change the phase, so
 //! requests keep their order (safety rule 2 in docs/proofs.md), however late a superseded task wakes up.
@@ -77,8 +77,8 @@ impl ConnectTasks {
         is_active
     }
 
-    /// Supersedes an active task on another runtime that has not been polled for `limit`. The caller must start the returned
-    /// connect.
+    /// Supersedes an active task on another runtime that has not been polled for `limit`. The caller must start the
+    /// returned connect.
     fn take_stalled(&mut self, runtime: runtime::Id, limit: Duration) -> Option<ConnectAttempt> {
         let limit = limit.saturating_mul(2_u32.saturating_pow(self.takeover_count));
         let is_stalled = |task: &mut ActiveTask| {

@@ -1,7 +1,5 @@
 //! Per-node data shared by all connections to a node, work that is deferred until no mutex is held, and logging of the
 //! node's reachability.
-//!
-//! A *claim* is the local state of one attempt to acquire a lock. The outcomes of its commands are recorded on it.
 
 use std::{
     fmt::Display,
@@ -15,12 +13,12 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::request::{OutgoingRequest, Query, Replies};
+use super::{
+    outcome::Completion,
+    request::{OutgoingRequest, Query, Replies},
+};
 use crate::{
-    claim::{
-        Claim, Progress, Wakeups,
-        command::{ConnectionId, Outcome},
-    },
+    claim::{Claim, Progress, Wakeups, command::ConnectionId},
     error::NodeError,
     metrics,
     protocol::{error::Failure, message::Database},
@@ -62,13 +60,6 @@ pub(super) struct Deferred {
 }
 
 impl Deferred {
-    /// Marks the node as unhealthy if there is a `cause`.
-    pub(super) fn report_unhealthy(&mut self, cause: Option<Failure>) {
-        if let Some(cause) = cause {
-            self.node_down = Some((DownReason::Unhealthy, cause));
-        }
-    }
-
     /// Queues `replies` for the query's caller, unless the query has already been completed.
     pub(super) fn complete_query(&mut self, query: &mut Query, replies: Replies) {
         self.queries.extend(query.reply_tx.take().map(|reply_tx| (reply_tx, replies)));
@@ -118,14 +109,12 @@ impl NodeContext {
         }
         match request {
             OutgoingRequest::Command(claim_cmd) => {
-                let outcome = Outcome::NotSent(self.error(failure));
-                let wakeups = claim_cmd.claim.record_outcome(
-                    self.index,
-                    claim_cmd.round_command,
+                claim_cmd.complete(
+                    Completion::NotSent(failure),
+                    self,
                     ConnectionId::default(),
-                    outcome,
+                    &mut deferred,
                 );
-                deferred.claims.push((claim_cmd.claim, wakeups));
             }
             OutgoingRequest::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }

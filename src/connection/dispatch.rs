@@ -1,11 +1,5 @@
-//! Handles the replies, errors and timeouts of a connection's requests, and updates the state of the connection and the
-//! node. It is used by both kinds of *driver*, the task that reads a connection's replies.
-//!
-//! The outcome of a lock command is recorded on its *claim*, the local state of one attempt to acquire a lock. The
-//! outcome of a query is returned to its caller. A claim is *withdrawn* once its release has begun.
-//!
-//! A *retired* connection takes no new requests, except *undos*: copies of a release, queued behind a command that the
-//! server may still execute. On a *broken* connection, no more replies can arrive.
+//! Handles the replies and errors that either driver receives: updates the state of the connection and the node, and
+//! passes the result to the query's caller or to [`ClaimCommand::complete`].
 
 use std::mem;
 
@@ -14,14 +8,15 @@ use redis::Value;
 use super::{
     context::{Deferred, DownReason},
     established::Connection,
-    pipeline::{FailureScope, InFlightRequest, Pipeline, ReplyMismatch},
+    outcome::{Completion, may_have_run_before},
+    pipeline::{FailureScope, Pipeline},
+    queue::ReplyMismatch,
     request::{ClaimCommand, OutgoingRequest, Replies, Reply},
 };
 use crate::{
-    claim::command::{Command, Outcome, Response},
     protocol::{
         TurnKey,
-        decode::{decode, is_publish_denied},
+        decode::is_publish_denied,
         error::{Failure, TurnKeyError},
     },
     rt::{clock::LeaseInstant, lock},
@@ -35,59 +30,39 @@ const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
 
 impl Connection {
-    /// Updates the connection's health and capabilities from the replies to `request`. Returns the error if it
-    /// has opened the circuit breaker.
+    /// Updates the connection's health and capabilities from the replies to `request`.
     pub(super) fn update_state(
         &self,
         pipeline: &mut Pipeline,
         request: &OutgoingRequest,
-        replies: &[Reply],
+        replies: &mut [Reply],
         now: LeaseInstant,
-    ) -> Option<Failure> {
-        pipeline.on_received(now);
+        deferred: &mut Deferred,
+    ) {
         let is_single_server = self.connection_id.is_single_server;
-        // Retire a single server's connection if the server was demoted. A cluster connection is kept, because redis-rs
-        // finds the new master itself.
-        let demotion_error = replies.iter().find_map(|reply| match reply {
-            Err(failure) if is_single_server && has_code(failure, &DEMOTED_CODES) => Some(failure),
-            _ => None,
-        });
-        match demotion_error {
-            Some(cause) => pipeline.retire(FailureScope::Node, cause),
-            // A new connection logs in again. If it gets `NOAUTH` too, it counts as failed, so the back-off applies.
-            None if replies.iter().any(|reply| self.is_noauth(reply)) => {
-                let cause = replies.iter().find_map(|reply| reply.as_ref().err());
-                let cause = cause.filter(|_| pipeline.failure_count > 0);
-                pipeline.retire(FailureScope::Connection, cause.unwrap_or(&Failure::LoggedOut));
+        pipeline.timeouts.on_received(now);
+        pipeline.server.on_replies(request, replies, is_single_server);
+        if let (OutgoingRequest::Command(claim_cmd), Some(reply)) = (request, replies.first()) {
+            match reply {
+                Ok(_) => pipeline.breaker.on_success(),
+                Err(failure) => {
+                    // Only errors that force a release count. The retries of those releases would count the same fault
+                    // again.
+                    let forces_release = claim_cmd.command().may_set_key()
+                        && !failure.was_not_applied()
+                        && claim_cmd.fallback(Err(failure)).is_none();
+                    if is_single_server && forces_release && pipeline.breaker.on_error(failure, now)
+                    {
+                        deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
+                    }
+                }
             }
-            None => pipeline.failure_count = 0,
         }
-        if let Some(release) = request.as_release()
-            && matches!(replies[..], [Ok(_)])
-        {
-            // A successful release proves that the script is cached, except in a cluster, where each server has its own
-            // cache.
-            *pipeline.release_script_loaded_mut(&release.claim.identity.key) |= is_single_server;
-            pipeline.can_publish &= !replies.iter().flatten().any(is_publish_denied);
+        // A cluster connection is kept after any error reply, because redis-rs finds the new master itself.
+        let must_reconnect = is_single_server && retire_if_demoted_or_logged_out(pipeline, replies);
+        if !must_reconnect {
+            pipeline.failure_count = 0;
         }
-        let OutgoingRequest::Command(claim_cmd) = request else { return None };
-        let Err(failure) = replies.first()? else {
-            pipeline.breaker.on_success();
-            return None;
-        };
-        // Only errors that force a release count. The retries of those releases would count the same fault again.
-        let forces_release = claim_cmd.command().may_set_key()
-            && !failure.was_not_applied()
-            && claim_cmd.fallback(Err(failure)).is_none();
-        let has_opened =
-            is_single_server && forces_release && pipeline.breaker.on_error(failure, now);
-        has_opened.then(|| failure.clone())
-    }
-
-    /// Whether `reply` is a single server's `NOAUTH`.
-    fn is_noauth(&self, reply: &Reply) -> bool {
-        self.connection_id.is_single_server
-            && reply.as_ref().is_err_and(|failure| has_code(failure, &["NOAUTH"]))
     }
 
     /// Passes the replies to the query's caller, or records them on the command's claim.
@@ -97,12 +72,6 @@ impl Connection {
         replies: &mut [Reply],
         deferred: &mut Deferred,
     ) {
-        for reply in replies.iter_mut() {
-            // On a connection that has worked before, `NOAUTH` does not show that the credentials are wrong.
-            if self.is_noauth(reply) && self.failure_count() == 0 {
-                *reply = Err(Failure::LoggedOut);
-            }
-        }
         self.update_reachability(&request, replies, deferred);
         match request {
             OutgoingRequest::Query(mut query) => {
@@ -119,17 +88,18 @@ impl Connection {
 
     /// Records a command's outcome on its claim, unless the reply requires resending it in another form.
     fn record_reply(&self, mut claim_cmd: ClaimCommand, reply: &Reply, deferred: &mut Deferred) {
-        let mut outcome = None;
-        if let Some(form) = claim_cmd.fallback(reply.as_ref()) {
+        let mut completion = Completion::Replied(reply);
+        if let Some(form @ (_, turn_key)) = claim_cmd.fallback(reply.as_ref()) {
             match self.resend(claim_cmd, form) {
                 Ok(()) => return,
                 Err(unsent_cmd) => claim_cmd = unsent_cmd,
             }
-            if self.may_have_run_before(form.1) {
-                return self.fail_unsent_repeat(claim_cmd, deferred);
+            // `resend` refuses only a withdrawn claim.
+            completion = Completion::Withdrawn(turn_key);
+            if may_have_run_before(turn_key, self.connection_id) {
+                // The error is not the server's last reply, so it is not counted in the metrics.
+                return claim_cmd.complete(completion, &self.context, self.connection_id, deferred);
             }
-            // `resend` refuses only a withdrawn claim. The first try was rejected, so the command had no effect.
-            outcome = Some(Outcome::NotApplied(self.context.error(Failure::Withdrawn)));
         }
         self.context.record_metrics(claim_cmd.round_command.sent_at, reply.as_ref().err());
         if reply.as_ref().is_ok_and(is_publish_denied) {
@@ -142,38 +112,12 @@ impl Connection {
         if let (TurnKey::Rejected(cause), Ok(_)) = (claim_cmd.turn_key, reply) {
             self.on_turn_key_rejected(cause);
         }
-        if claim_cmd.is_undo {
-            if reply.is_err() {
-                let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
-                deferred.claims.push((claim_cmd.claim, wakeups));
-            }
-            return;
-        }
-        let outcome = outcome.unwrap_or_else(|| self.decode_outcome(claim_cmd.command(), reply));
-        // The cluster client resends a command by itself, so this grant may have run after the claim's release.
-        let may_follow_release = !self.connection_id.is_single_server
-            && claim_cmd.command().may_grant()
-            && matches!(
-                outcome,
-                Outcome::Replied(Response::Granted { .. } | Response::AlreadyOwned { .. })
-            )
-            && claim_cmd.claim.is_withdrawn();
-        if may_follow_release {
-            let wakeups = claim_cmd.claim.require_release_retry(self.context.index);
-            deferred.claims.push((claim_cmd.claim.clone(), wakeups));
-        }
-        let wakeups = claim_cmd.claim.record_outcome(
-            self.context.index,
-            claim_cmd.round_command,
-            self.connection_id,
-            outcome,
-        );
-        deferred.claims.push((claim_cmd.claim, wakeups));
+        claim_cmd.complete(completion, &self.context, self.connection_id, deferred);
     }
 
     /// Records that a command succeeded without the turn key, after it had failed with that key.
     fn on_turn_key_rejected(&self, cause: TurnKeyError) {
-        let is_new = || !mem::replace(&mut lock(&self.pipeline).is_turn_key_unusable, true);
+        let is_new = || !mem::replace(&mut lock(&self.pipeline).server.is_turn_key_unusable, true);
         match cause {
             TurnKeyError::Denied if is_new() => tracing::warn!(
                 target: targets::NODE,
@@ -187,35 +131,6 @@ impl Connection {
             ),
             // A migration ends by itself, so the next attempt declares the key again.
             TurnKeyError::Denied | TurnKeyError::OtherSlot | TurnKeyError::Migrating => {}
-        }
-    }
-
-    /// Whether a command in this form repeats one that the server may have executed. The cluster client retries by
-    /// itself, and the driver cancels those retries without waiting for the last reply.
-    const fn may_have_run_before(&self, turn_key: TurnKey) -> bool {
-        !self.connection_id.is_single_server && matches!(turn_key, TurnKey::Rejected(_))
-    }
-
-    /// Ends an acquire that [may have run](Self::may_have_run_before), and that is not repeated because its claim was
-    /// withdrawn. A repeat would have reported a grant. That grant may follow the release, so another release is needed.
-    fn fail_unsent_repeat(&self, claim_cmd: ClaimCommand, deferred: &mut Deferred) {
-        let ClaimCommand { claim, round_command, .. } = claim_cmd;
-        let node = self.context.index;
-        let outcome = Outcome::Indeterminate(self.context.error(Failure::Withdrawn));
-        let wakeups = claim.record_outcome(node, round_command, self.connection_id, outcome);
-        deferred.claims.push((claim, wakeups));
-    }
-
-    /// Decodes `reply`. For an error, determines whether the server may have executed the command nevertheless.
-    fn decode_outcome(&self, command: Command, reply: &Reply) -> Outcome {
-        match reply.as_ref().map_err(Failure::clone).and_then(|value| Ok(decode(command, value)?)) {
-            Ok(response) => Outcome::Replied(response),
-            // An error proves that the command had no effect only on a single server. The cluster client retries by
-            // itself, and an earlier try may have been applied.
-            Err(failure) if self.connection_id.is_single_server && failure.was_not_applied() => {
-                Outcome::NotApplied(self.context.error(failure))
-            }
-            Err(failure) => Outcome::Indeterminate(self.context.error(failure)),
         }
     }
 
@@ -248,10 +163,12 @@ impl Connection {
     /// rule 3 in docs/proofs.md).
     pub(super) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
         let mut pipeline = lock(&self.pipeline);
-        pipeline.retire(FailureScope::Connection, cause);
-        let in_flight = pipeline.take_all();
+        pipeline.mark_broken(cause);
+        // Drop the writer, so that the socket closes and the server sees the disconnect.
+        pipeline.buffer = None;
+        let in_flight = pipeline.queue.take_all();
         let cause =
-            pipeline.disconnect.as_ref().map_or(cause, |disconnect| &disconnect.cause).clone();
+            pipeline.status.retirement().map_or(cause, |retirement| &retirement.cause).clone();
         let backlog = mem::take(&mut pipeline.backlog).requests;
         deferred.rejected.extend(backlog.into_iter().map(|request| (request, cause.clone())));
         drop(pipeline);
@@ -261,7 +178,7 @@ impl Connection {
             %cause,
             "connection abandoned"
         );
-        for InFlightRequest { request, .. } in in_flight.into_iter().flatten() {
+        for request in in_flight {
             self.fail(request, cause.clone(), deferred);
         }
     }
@@ -270,31 +187,12 @@ impl Connection {
     fn fail(&self, outgoing_request: OutgoingRequest, failure: Failure, deferred: &mut Deferred) {
         self.context.record_metrics(outgoing_request.sent_at(), Some(&failure));
         match outgoing_request {
-            OutgoingRequest::Command(claim_cmd)
-                if matches!(failure, Failure::Withdrawn)
-                    && self.may_have_run_before(claim_cmd.turn_key) =>
-            {
-                self.fail_unsent_repeat(claim_cmd, deferred);
-            }
             OutgoingRequest::Command(claim_cmd) => {
-                let ClaimCommand { claim, round_command, is_undo, .. } = claim_cmd;
-                let is_unsent = matches!(failure, Failure::Withdrawn);
-                let error = self.context.error(failure);
-                let outcome = if is_unsent {
-                    Outcome::NotApplied(error)
-                } else {
-                    Outcome::Indeterminate(error)
+                let completion = match failure {
+                    Failure::Withdrawn => Completion::Withdrawn(claim_cmd.turn_key),
+                    failure => Completion::Failed(failure),
                 };
-                let wakeups = match is_undo {
-                    true => claim.require_release_retry(self.context.index),
-                    false => claim.record_outcome(
-                        self.context.index,
-                        round_command,
-                        self.connection_id,
-                        outcome,
-                    ),
-                };
-                deferred.claims.push((claim, wakeups));
+                claim_cmd.complete(completion, &self.context, self.connection_id, deferred);
             }
             OutgoingRequest::Query(mut query) => deferred.complete_query(&mut query, Err(failure)),
         }
@@ -305,7 +203,7 @@ impl Connection {
     pub(super) fn reclaim_unsent(&self, seq: u64, failure: &Failure) -> Option<OutgoingRequest> {
         let mut pipeline = lock(&self.pipeline);
         pipeline.retire(FailureScope::Connection, failure);
-        let request = pipeline.take(seq)?;
+        let request = pipeline.queue.take(seq)?;
         drop(pipeline);
         if let OutgoingRequest::Command(claim_cmd) = &request {
             claim_cmd.claim.cancel_send(self.context.index, claim_cmd.command());
@@ -324,32 +222,23 @@ impl Connection {
         deferred: &mut Deferred,
     ) -> Result<(), ReplyMismatch> {
         let mut pipeline = lock(&self.pipeline);
-        if let (Some(request), Ok(replies)) = (pipeline.get(seq), &replies)
-            && !request.matches(replies)
-        {
-            return Err(ReplyMismatch);
-        }
-        let Some(request) = pipeline.take(seq) else { return Ok(()) };
+        let Some(request) = pipeline.queue.take_matching(seq, &replies)? else { return Ok(()) };
         match replies {
             Ok(mut replies) => {
-                deferred.report_unhealthy(self.update_state(
-                    &mut pipeline,
-                    &request,
-                    &replies,
-                    now,
-                ));
+                self.update_state(&mut pipeline, &request, &mut replies, now, deferred);
                 drop(pipeline);
                 self.deliver(request, &mut replies, deferred);
             }
             Err(failure) => {
                 if failure.breaks_connection() {
-                    // If no server of a cluster is reachable, the whole cluster is at fault and not just one shard.
-                    let is_shard =
-                        !self.connection_id.is_single_server && !failure.is_cluster_unreachable();
-                    let scope =
-                        if is_shard { FailureScope::Shard } else { FailureScope::Connection };
-                    pipeline.retire(scope, &failure);
-                    pipeline.is_broken |= self.connection_id.is_single_server;
+                    if self.connection_id.is_single_server {
+                        pipeline.mark_broken(&failure);
+                    } else if failure.is_cluster_unreachable() {
+                        // The whole cluster is at fault, and not just one shard.
+                        pipeline.retire(FailureScope::Connection, &failure);
+                    } else {
+                        pipeline.retire(FailureScope::Shard, &failure);
+                    }
                 }
                 drop(pipeline);
                 self.fail(request, failure, deferred);
@@ -368,6 +257,31 @@ impl Connection {
             "reply does not match its request; closing the connection"
         );
     }
+}
+
+/// Retires a single server's connection if the replies show that a new one is needed. Returns whether they do.
+///
+/// On a connection that has worked before, `NOAUTH` does not show that the credentials are wrong, so it is replaced by
+/// [`Failure::LoggedOut`]. A new connection logs in again. If that gets `NOAUTH` too, it counts as failed, so the
+/// back-off applies.
+fn retire_if_demoted_or_logged_out(pipeline: &mut Pipeline, replies: &mut [Reply]) -> bool {
+    let is_noauth =
+        |reply: &Reply| reply.as_ref().is_err_and(|failure| has_code(failure, &["NOAUTH"]));
+    let has_noauth = replies.iter().any(is_noauth);
+    let has_worked = pipeline.failure_count == 0;
+    let mut failures = replies.iter().filter_map(|reply| reply.as_ref().err());
+    if let Some(cause) = failures.clone().find(|failure| has_code(failure, &DEMOTED_CODES)) {
+        pipeline.retire(FailureScope::Node, cause);
+    } else if has_noauth {
+        let cause = failures.next().filter(|_| !has_worked);
+        pipeline.retire(FailureScope::Connection, cause.unwrap_or(&Failure::LoggedOut));
+    } else {
+        return false;
+    }
+    for reply in replies.iter_mut().filter(|reply| has_worked && is_noauth(reply)) {
+        *reply = Err(Failure::LoggedOut);
+    }
+    true
 }
 
 fn has_code(failure: &Failure, codes: &[&str]) -> bool {

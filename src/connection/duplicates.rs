@@ -1,5 +1,5 @@
-//! Detects nodes of a manager that are the same server, so that no server votes twice. To *vote* is to grant a lock. A
-//! server that must not vote receives no other command whose reply counts towards a majority either.
+//! Detects nodes of a manager that are the same server, so that no server votes twice. A server that must not vote
+//! receives no other command whose reply counts towards a majority either.
 //!
 //! Comparing names is not enough: `localhost`, an alias and a load balancer may all lead to another node's server. A
 //! second vote from that server would add no safety, and after a release through one name, the server would report the

@@ -1,15 +1,10 @@
 //! An open connection to a node, and the requests that are sent on it.
 //!
-//! **Terms.** A *claim* is the local state of one attempt to acquire a lock. It is *withdrawn* once its release has
-//! begun. A node *votes* by granting the lock. The *driver* is the connection's task. A *retired*
-//! connection has failed or been replaced, and takes no new requests except *undos*: copies of releases, which delete
-//! any key that an unanswered command may still set.
-//!
 //! **Order.** Sending is synchronous: under the pipeline's mutex, the sender records the command on its claim and
 //! appends it to the queue. Commands therefore reach the server in the order of the calls, on any thread, and a release
 //! never overtakes an acquire that was sent before it.
 //!
-//! **Writing.** On a native connection (one that does not use redis-rs), the sender writes to the socket itself while
+//! **Writing.** On a native connection, the sender writes to the socket itself while
 //! few requests are in flight, which saves waking the driver. Under load the sender writes only when enough bytes are
 //! buffered, and the driver writes the rest.
 //!
@@ -21,10 +16,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex},
     task::Waker,
     time::Duration,
 };
@@ -34,10 +26,11 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::{
-    admission::VoteEligibility,
+    admission::Admission,
     context::NodeContext,
-    pipeline::{Disconnect, FailureScope, Pipeline},
+    pipeline::{FailureScope, Pipeline},
     request::{ClaimCommand, OutgoingRequest, Query, Replies},
+    status::{Retirement, next_connection_id},
     write_buffer::WriteBuffer,
 };
 use crate::{
@@ -80,16 +73,14 @@ impl Connection {
     pub(super) fn new(
         context: Arc<NodeContext>,
         failure_count: u32,
-        eligibility: VoteEligibility,
+        admission: Admission,
         is_single_server: bool,
         idle_check_after: Option<Duration>,
         buffer: Option<WriteBuffer>,
     ) -> Arc<Self> {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        let connection_id =
-            ConnectionId { serial: NEXT_ID.fetch_add(1, Ordering::Relaxed), is_single_server };
+        let connection_id = next_connection_id(is_single_server);
         let pipeline =
-            Mutex::new(Pipeline::new(failure_count, context.node_timeout, eligibility, buffer));
+            Mutex::new(Pipeline::new(failure_count, context.node_timeout, admission, buffer));
         Arc::new(Self { context, connection_id, idle_check_after, pipeline })
     }
 
@@ -100,10 +91,11 @@ impl Connection {
         write_mode: WriteMode,
     ) -> Result<(), SendError> {
         let mut pipeline = lock(&self.pipeline);
-        if pipeline.disconnect.is_some() {
+        if !pipeline.status.is_open() {
             return Err(SendError::Retired(request));
         }
-        let idle_for = request.sent_at().saturating_duration_since(pipeline.last_received_at);
+        let idle_for =
+            request.sent_at().saturating_duration_since(pipeline.timeouts.last_received_at);
         // NATs and proxies drop idle connections silently, so check this one with a PING first.
         if self.idle_check_after.is_some_and(|max_idle| idle_for > max_idle) {
             return Err(SendError::Idle(request));
@@ -122,7 +114,7 @@ impl Connection {
         requests: VecDeque<OutgoingRequest>,
     ) -> Vec<(OutgoingRequest, Failure)> {
         let mut pipeline = lock(&self.pipeline);
-        let retired_cause = pipeline.disconnect.as_ref().map(|disconnect| disconnect.cause.clone());
+        let retired_cause = pipeline.status.retirement().map(|retirement| retirement.cause.clone());
         let mut rejected = Vec::new();
         for request in requests {
             let result = match &retired_cause {
@@ -149,7 +141,7 @@ impl Connection {
     /// the key.
     pub(super) fn send_undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);
-        if pipeline.is_broken || !pipeline.take_needs_undo(release.claim.id) {
+        if pipeline.status.is_broken() || !pipeline.take_needs_undo(release.claim.id) {
             return;
         }
         self.push(&mut pipeline, OutgoingRequest::Command(release.to_undo()));
@@ -170,10 +162,11 @@ impl Connection {
 
     /// Checks that the node may receive `request`, and then starts it or appends it to the backlog.
     fn enqueue(&self, pipeline: &mut Pipeline, request: OutgoingRequest) -> Result<(), SendError> {
-        debug_assert!(!pipeline.is_broken, "a broken connection would never complete the request");
-        if let Some(cause) =
-            pipeline.eligibility.exclusion_cause.clone().filter(|_| request.counts_towards_quorum())
-        {
+        debug_assert!(
+            !pipeline.status.is_broken(),
+            "a broken connection would never complete the request"
+        );
+        if let Err(cause) = pipeline.admission.check_exclusion(&request) {
             // Retire the connection, because a new one may lead to a different server that is allowed to vote.
             pipeline.retire(FailureScope::Node, &cause);
             return Err(SendError::Failed(request, cause.into()));
@@ -197,11 +190,9 @@ impl Connection {
         pipeline: &mut Pipeline,
         claim_cmd: &ClaimCommand,
     ) -> Result<(), Failure> {
-        debug_assert!(pipeline.disconnect.is_none(), "a retired connection takes no new commands");
+        debug_assert!(pipeline.status.is_open(), "a retired connection takes no new commands");
         let command = claim_cmd.command();
-        if let Some(remaining) = pipeline.quarantine_remaining().filter(|_| command.may_grant()) {
-            return Err(Failure::Quarantined(remaining));
-        }
+        pipeline.admission.check_quarantine(command)?;
         let claim = &claim_cmd.claim;
         if pipeline.breaker.is_open()
             && command.may_set_key()
@@ -230,20 +221,8 @@ impl Connection {
         if !claim_cmd.claim.begin_send(self.context.index, command) {
             return Err(OutgoingRequest::Command(claim_cmd));
         }
-        claim_cmd.encoding = match command {
-            Command::Acquire { .. } if claim_cmd.claim.identity.key.fence.is_none() => {
-                Encoding::PlainSet
-            }
-            // Send the script's text instead of its hash until the server has run the script. A retry after NOSCRIPT
-            // would let later commands overtake the release.
-            Command::Release { .. }
-                if !*pipeline.release_script_loaded_mut(&claim_cmd.claim.identity.key) =>
-            {
-                Encoding::Eval
-            }
-            _ => Encoding::EvalSha,
-        };
-        claim_cmd.turn_key = TurnKey::for_command(command, pipeline.is_turn_key_unusable);
+        claim_cmd.encoding = pipeline.server.encoding_for(command, &claim_cmd.claim.identity.key);
+        claim_cmd.turn_key = TurnKey::for_command(command, pipeline.server.is_turn_key_unusable);
         self.push(pipeline, OutgoingRequest::Command(claim_cmd));
         Ok(())
     }
@@ -270,7 +249,7 @@ impl Connection {
         if let Some(buffer) = &mut pipeline.buffer {
             match &request {
                 OutgoingRequest::Command(claim_cmd) => {
-                    self.encode(claim_cmd, pipeline.can_publish).write(&mut buffer.outgoing);
+                    self.encode(claim_cmd, pipeline.server.can_publish).write(&mut buffer.outgoing);
                 }
                 OutgoingRequest::Query(query) => {
                     query
@@ -317,10 +296,10 @@ impl Connection {
     ) -> Option<oneshot::Receiver<Replies>> {
         let turn_key = TurnKey::for_command(command, false);
         let pipeline = lock(&self.pipeline);
-        if turn_key == TurnKey::Declared && pipeline.is_turn_key_unusable {
+        if turn_key == TurnKey::Declared && pipeline.server.is_turn_key_unusable {
             return None;
         }
-        let route = self.route(pipeline.can_publish);
+        let route = self.route(pipeline.server.can_publish);
         drop(pipeline);
         let (encoding, request_id) = (Encoding::Eval, RequestId::random());
         let encoded = EncodedCommand { command, identity, encoding, turn_key, route, request_id };
@@ -338,19 +317,24 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
+    /// Whether the connection has not been retired.
+    pub(super) fn is_open(&self) -> bool {
+        lock(&self.pipeline).status.is_open()
+    }
+
     /// Returns why the connection was retired, or `None` if it is still in use.
-    pub(super) fn retirement(&self) -> Option<Disconnect> {
-        lock(&self.pipeline).disconnect.clone()
+    pub(super) fn retirement(&self) -> Option<Retirement> {
+        lock(&self.pipeline).status.retirement().cloned()
     }
 
     /// Whether the server must not vote, because two nodes were found to be the same server.
     pub(super) fn is_excluded(&self) -> bool {
-        lock(&self.pipeline).eligibility.exclusion_cause.is_some()
+        lock(&self.pipeline).admission.exclusion_cause.is_some()
     }
 
     /// Whether no more replies can arrive.
     pub(super) fn is_broken(&self) -> bool {
-        lock(&self.pipeline).is_broken
+        lock(&self.pipeline).status.is_broken()
     }
 
     /// Returns the number of consecutive failed connections, including this one until it delivers a reply.

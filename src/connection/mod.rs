@@ -4,29 +4,48 @@
 //! undoes (safety rule 2 in docs/proofs.md). Sending is synchronous and works on any thread. Each connection has one
 //! task, its *driver*, which reads replies and detects timeouts.
 //!
-//! A lock command is usually sent for a *claim*: the local state of one attempt to acquire a lock, and of the lock that
-//! results. The driver records the reply on that claim, where the reply counts towards a majority. A reply that grants
-//! the lock is the node's *vote*. Every other request is a *query*, whose replies are returned to the caller.
+//! A lock command is usually sent for a [claim](crate::claim), on which the driver records the reply. Every other
+//! request is a *query*, whose replies are returned to the caller. A *native* connection is one whose socket this crate
+//! reads and writes itself. The others use redis-rs.
 //!
 //! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
 //! another. The server may still execute what was sent on a retired connection. So a retired connection is kept open if
 //! possible. When a claim is released while its acquire or extend is unanswered on a retired connection, a copy of the
-//! release (an *undo*) is sent on that connection too.
+//! release (an *undo*) is sent on that connection too. A connection is *broken* once no more replies can arrive.
+//!
+//! A bug in these files can let in two holders:
 //!
 //! | file | contents |
 //! |---|---|
-//! | `reconnect` | which connection is current; connecting, back-off and health checks |
-//! | `connect_task` | which task connects, and the takeover if its runtime stops running it |
-//! | `established` | one open connection, the request types, and how requests are enqueued |
-//! | `pipeline` | the queue of unanswered requests and the write buffer |
-//! | `backlog` | holds back and sheds requests for a node that cannot keep up |
-//! | `breaker` | keeps new locks away from a node that fails every command |
-//! | `dispatch` | what replies, errors and timeouts mean for the claim, the connection and the node |
-//! | `native_driver` | the driver for sockets that this crate reads and writes itself |
-//! | `redis_rs_driver` | the driver for redis-rs connections, such as those of pools and clusters |
-//! | `context` | per-node constants, work deferred until after unlocking, and the reachability log |
+//! | `request` | the request types, their send time, and which replies can belong to each |
+//! | `queue` | the unanswered requests, and which of them a reply belongs to |
+//! | `outcome` | what a reply, failure or timeout means for the claim |
+//! | `status` | connection IDs, and whether a connection is open, retired or broken |
+//! | `admission` | whether a connection's server may vote |
 //! | `quarantine` | keeps a restarted server from voting |
 //! | `duplicates` | keeps one server from voting as two nodes |
+//!
+//! These keep commands in order and send undos, so a bug in them can leave a key behind:
+//!
+//! | file | contents |
+//! |---|---|
+//! | `established` | one open connection, and how requests are enqueued |
+//! | `pipeline` | the state behind a connection's mutex; which claims need an undo |
+//! | `reconnect` | which connection is current; connecting, back-off and health checks |
+//! | `connect_task` | which task connects, and the takeover if its runtime stops running it |
+//! | `backlog` | holds back and sheds requests for a node that cannot keep up |
+//! | `capabilities` | what the server supports, and the encoding that follows from it |
+//! | `write_buffer` | the bytes that a native connection has yet to write |
+//! | `native_driver`, `redis_rs_driver` | the two drivers |
+//! | `dispatch` | what replies and errors mean for the connection and the node |
+//!
+//! The rest:
+//!
+//! | file | contents |
+//! |---|---|
+//! | `timeouts` | when requests time out |
+//! | `breaker` | keeps new locks away from a node that fails every command |
+//! | `context` | per-node constants, work deferred until after unlocking, and the reachability log |
 //!
 //! Mutexes are locked in this order: connection state, pipeline, claim. Callers are woken only after all three are
 //! unlocked.
@@ -34,17 +53,21 @@
 mod admission;
 mod backlog;
 mod breaker;
+mod capabilities;
 mod connect_task;
 pub(crate) mod context;
 mod dispatch;
 pub(crate) mod duplicates;
 pub(crate) mod established;
 mod native_driver;
+mod outcome;
 mod pipeline;
 mod quarantine;
+mod queue;
 mod reconnect;
 mod redis_rs_driver;
 mod request;
+mod status;
 mod timeouts;
 mod write_buffer;
 
@@ -171,7 +194,7 @@ impl ManagedConnection {
     /// Whether there is a connection that has not been retired. One that is in a health check counts too.
     pub(crate) fn is_up(&self) -> bool {
         match &lock(&self.shared.state).phase {
-            Phase::Up(connection) => connection.retirement().is_none(),
+            Phase::Up(connection) => connection.is_open(),
             Phase::Checking(_) => true,
             Phase::Down(_) | Phase::Connecting { .. } => false,
         }

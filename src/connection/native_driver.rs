@@ -1,5 +1,4 @@
-//! The *driver* of a native connection, whose socket this crate reads and writes without redis-rs. The driver is the
-//! task that reads replies, and writes the bytes that senders left buffered.
+//! The driver of a native connection. It reads replies, and writes the bytes that senders left buffered.
 
 use std::{
     future::poll_fn,
@@ -13,7 +12,7 @@ use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{
-    context::Deferred, established::Connection, pipeline::ReplyMismatch, request::Reply,
+    context::Deferred, established::Connection, queue::ReplyMismatch, request::Reply,
     timeouts::RequestTimer,
 };
 use crate::{
@@ -122,16 +121,20 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
             }
             let mut pipeline = lock(&self.connection.pipeline);
             self.replies.push(reply);
-            match pipeline.take_completed(&self.replies) {
+            match pipeline.queue.take_completed(&self.replies) {
                 Ok(Some(entry)) => {
-                    let new_fault =
-                        self.connection.update_state(&mut pipeline, &entry, &self.replies, now);
-                    self.deferred.report_unhealthy(new_fault);
+                    self.connection.update_state(
+                        &mut pipeline,
+                        &entry,
+                        &mut self.replies,
+                        now,
+                        &mut self.deferred,
+                    );
                     drop(pipeline);
                     self.connection.deliver(entry, &mut self.replies, &mut self.deferred);
                     self.replies.clear();
                 }
-                Ok(None) => pipeline.on_received(now),
+                Ok(None) => pipeline.timeouts.on_received(now),
                 // Servers and proxies may send an error just before they close a connection.
                 Err(ReplyMismatch) if matches!(self.replies[..], [Err(_)]) => return false,
                 Err(ReplyMismatch) => break resp::ParseError::Invalid,

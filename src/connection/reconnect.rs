@@ -1,9 +1,7 @@
 //! The state machine of a managed connection: connecting, backing off after failures, checking an idle connection, and
 //! keeping retired connections for their undos.
 //!
-//! A *retired* connection has failed or been replaced, but the server may still execute the commands that were sent on
-//! it. An *undo* is a copy of a release that is sent on a retired connection, behind those commands. A *health check*
-//! is a `PING` on a connection that has been idle. The *driver* is the task that reads a connection's replies.
+//! A *health check* is a `PING` on a connection that has been idle.
 
 use std::{
     collections::VecDeque, convert::Infallible, future::poll_fn, mem, pin::pin, sync::Arc,
@@ -18,14 +16,13 @@ use tokio::{
 
 use super::{
     Shared,
-    admission::VoteEligibility,
+    admission::Admission,
     connect_task::{ConnectId, ConnectTasks},
     context::DownReason,
     established::Connection,
-    native_driver,
-    pipeline::Disconnect,
-    redis_rs_driver,
+    native_driver, redis_rs_driver,
     request::OutgoingRequest,
+    status::Retirement,
     write_buffer::WriteBuffer,
 };
 use crate::{
@@ -59,7 +56,7 @@ pub(super) struct ConnectionState {
 pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
-    Down(Disconnect),
+    Down(Outage),
     /// A connection is being opened after `failure_count` consecutive failures. If there were any, only the request
     /// that started the connect waits for it, and the others fail with `cause`.
     Connecting {
@@ -68,6 +65,26 @@ pub(super) enum Phase {
     },
     /// The connection was idle for too long. All requests wait until it passes a health check or is replaced.
     Checking(Arc<Connection>),
+}
+
+/// Why a node has no connection, and when the next connect may start.
+pub(super) struct Outage {
+    cause: Failure,
+    /// Number of consecutive failed connections.
+    failure_count: u32,
+    backoff_until: Instant,
+}
+
+impl Outage {
+    /// An outage whose back-off starts at `since`.
+    pub(super) fn new(since: Instant, cause: Failure, failure_count: u32) -> Self {
+        Self { cause, failure_count, backoff_until: since + backoff(failure_count) }
+    }
+
+    /// An outage in which the next connect may start at once.
+    fn without_backoff(cause: Failure, failure_count: u32) -> Self {
+        Self { cause, failure_count, backoff_until: Instant::now() }
+    }
 }
 
 /// What to do with a request.
@@ -93,10 +110,8 @@ pub(super) struct ConnectAttempt {
 
 impl ConnectionState {
     pub(super) fn new() -> Self {
-        let disconnect =
-            Disconnect { since: Instant::now(), cause: Failure::NotConnected, failure_count: 0 };
         Self {
-            phase: Phase::Down(disconnect),
+            phase: Phase::Down(Outage::without_backoff(Failure::NotConnected, 0)),
             waiting_requests: VecDeque::new(),
             connect_tasks: ConnectTasks::default(),
             retired_connections: Vec::new(),
@@ -160,9 +175,8 @@ impl ConnectionState {
     /// Whether `connection_id` is the current connection and has not been retired. A connection stays current during
     /// its health check, because replies to requests sent just before may still arrive.
     pub(super) fn is_current(&self, connection_id: ConnectionId) -> bool {
-        self.current_connection().is_some_and(|current| {
-            current.connection_id == connection_id && current.retirement().is_none()
-        })
+        self.current_connection()
+            .is_some_and(|current| current.connection_id == connection_id && current.is_open())
     }
 
     /// If `request` is a release, sends a copy on each retired connection that needs an undo. A release on another
@@ -176,10 +190,10 @@ impl ConnectionState {
     /// Moves to `Down` if the current connection has been retired.
     pub(super) fn set_down_if_retired(&mut self) {
         let Phase::Up(connection) = &self.phase else { return };
-        if let Some(disconnect) = connection.retirement() {
+        if let Some(Retirement { since, cause, failure_count }) = connection.retirement() {
             let connection = connection.clone();
             self.keep_retired(connection);
-            self.phase = Phase::Down(disconnect);
+            self.phase = Phase::Down(Outage::new(since, cause, failure_count));
         }
     }
 
@@ -193,33 +207,29 @@ impl ConnectionState {
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
     pub(super) fn start_reconnect(&mut self) -> Result<ConnectAttempt, Failure> {
-        let Phase::Down(Disconnect { failure_count, since, cause }) = &self.phase else {
+        let Phase::Down(Outage { cause, failure_count, backoff_until }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
         let failure_count = *failure_count;
         let cause = cause.clone();
-        if since.elapsed() < backoff(failure_count) {
+        if failure_count > 0 && Instant::now() < *backoff_until {
             return Err(cause);
         }
         self.phase = Phase::Connecting { failure_count, cause };
         Ok(ConnectAttempt { failure_count, idle_connection: None })
     }
 
-    /// Moves from `Connecting` back to `Down`, with the back-off elapsed. A connect that had no runtime to finish on
+    /// Moves from `Connecting` back to `Down`, without a back-off. A connect that had no runtime to finish on
     /// shows nothing about the node, so the next request may start another at once.
     fn cancel_reconnect(&mut self) {
         let Phase::Connecting { failure_count, cause } = &self.phase else { return };
-        let now = Instant::now();
-        let since = now.checked_sub(backoff(*failure_count)).unwrap_or(now);
-        self.phase =
-            Phase::Down(Disconnect { since, cause: cause.clone(), failure_count: *failure_count });
+        self.phase = Phase::Down(Outage::without_backoff(cause.clone(), *failure_count));
     }
 
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
     pub(super) fn reconnect_at(&self) -> Option<Instant> {
-        let Phase::Down(Disconnect { failure_count, since, .. }) = &self.phase else { return None };
-        let delay = backoff(*failure_count);
-        Some(*since + delay + jitter(delay / 4))
+        let Phase::Down(outage) = &self.phase else { return None };
+        Some(outage.backoff_until + jitter(backoff(outage.failure_count) / 4))
     }
 
     /// Lets the drivers of all connections exit once their outstanding replies no longer matter.
@@ -310,8 +320,8 @@ impl Shared {
         id: ConnectId,
         failure_count: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let (connected, eligibility) = self.connect_and_check(id).await?;
-        Ok(self.establish(connected, failure_count, eligibility))
+        let (connected, admission) = self.connect_and_check(id).await?;
+        Ok(self.establish(connected, failure_count, admission))
     }
 
     /// Creates the [`Connection`] and spawns its driver.
@@ -319,7 +329,7 @@ impl Shared {
         self: &Arc<Self>,
         Connected { connection: opened, failover_watch: outdated }: Connected,
         failure_count: u32,
-        eligibility: VoteEligibility,
+        admission: Admission,
     ) -> Arc<Connection> {
         let is_single_server = !opened.is_cluster();
         let idle_check_after = opened.idle_check_after();
@@ -328,7 +338,7 @@ impl Shared {
             Connection::new(
                 context,
                 failure_count,
-                eligibility,
+                admission,
                 is_single_server,
                 idle_check_after,
                 buffer,
@@ -394,7 +404,7 @@ impl Connection {
     /// Whether the server replies to a `PING` before it times out, and the connection has not been retired.
     async fn is_alive(&self) -> bool {
         // An error reply also shows that the connection works.
-        self.send_query(cmd("PING")).await.is_ok() && self.retirement().is_none()
+        self.send_query(cmd("PING")).await.is_ok() && self.is_open()
     }
 }
 
@@ -487,8 +497,8 @@ impl ConnectGuard {
                 match cause {
                     Failure::NoRuntime => state.cancel_reconnect(),
                     cause => {
-                        let since = Instant::now();
-                        state.phase = Phase::Down(Disconnect { since, cause, failure_count });
+                        state.phase =
+                            Phase::Down(Outage::new(Instant::now(), cause, failure_count));
                     }
                 }
                 (rejected, false)

@@ -1,4 +1,4 @@
-//! The *driver* of a redis-rs connection: the task that passes requests to redis-rs and dispatches their replies.
+//! The driver of a redis-rs connection. It passes requests to redis-rs and dispatches their replies.
 //! redis-rs is used instead of the crate's own connection when the node needs the system's TLS library, a pool, a
 //! cluster or re-authentication.
 //!
@@ -20,7 +20,8 @@ use super::{
     Shared,
     context::Deferred,
     established::{Connection, WriteMode},
-    pipeline::{Pipeline, ReplyMismatch},
+    pipeline::Pipeline,
+    queue::ReplyMismatch,
     request::{OutgoingRequest, Replies},
     timeouts::RequestTimer,
 };
@@ -159,12 +160,12 @@ impl RedisRsDriver {
 
     /// Creates calls for queued requests, up to `max_in_flight`. Calls that have timed out do not count.
     fn start_calls(&self, pipeline: &mut Pipeline) -> Vec<Call> {
-        let can_publish = pipeline.can_publish;
+        let can_publish = pipeline.server.can_publish;
         let node_timeout = self.connection.context.node_timeout;
-        let max_in_flight = self.max_in_flight.saturating_add(pipeline.timed_out_count());
+        let max_in_flight = self.max_in_flight.saturating_add(pipeline.queue.timed_out_count());
         let mut new_calls: Vec<Call> = Vec::new();
         while self.calls.len() + new_calls.len() < max_in_flight
-            && let Some((seq, request)) = pipeline.start_next()
+            && let Some((seq, request)) = pipeline.queue.start_next()
         {
             let (cmds, server, key_with_turn): (SmallList<Cmd>, _, _) = match request {
                 OutgoingRequest::Command(claim_cmd) if !claim_cmd.may_send() => {

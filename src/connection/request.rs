@@ -32,6 +32,7 @@ pub(super) enum OutgoingRequest {
 }
 
 /// A lock command that is sent for a claim.
+#[derive(Clone)]
 pub(super) struct ClaimCommand {
     pub(super) claim: Arc<Claim>,
     pub(super) round_command: Request,

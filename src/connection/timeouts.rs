@@ -9,11 +9,12 @@ use tokio::time::{Sleep, sleep};
 use super::{
     context::{Deferred, DownReason},
     established::Connection,
-    pipeline::{FailureScope, NextTimeout, Pipeline},
+    outcome::Completion,
+    pipeline::{FailureScope, Pipeline},
+    queue::RequestQueue,
     request::OutgoingRequest,
 };
 use crate::{
-    claim::command::Outcome,
     protocol::error::Failure,
     rt::{
         clock::{self, LeaseInstant},
@@ -23,6 +24,98 @@ use crate::{
 
 /// How many times in a row a timeout may be extended because the local timer fired late.
 const MAX_TIMEOUT_EXTENSIONS: u32 = 3;
+
+/// A connection is retired after this many consecutive timeouts.
+const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;
+
+/// The timeout state of one connection.
+pub(super) struct Timeouts {
+    /// Timeout for each request.
+    timeout: Duration,
+    /// When the last reply arrived. Before the first reply, when the connection was opened.
+    pub(super) last_received_at: LeaseInstant,
+    /// Number of timeouts since the last reply. Successive requests with the same send time count as one timeout.
+    consecutive_timeouts: u32,
+    /// The send time of the last request that was counted in `consecutive_timeouts`.
+    last_timeout_sent_at: Option<LeaseInstant>,
+    /// When the driver next checks for timeouts. `None` while the connection is idle.
+    pub(super) timer_deadline: Option<LeaseInstant>,
+}
+
+/// Result of [`Timeouts::next_timeout`].
+pub(super) enum NextTimeout<'a> {
+    /// This request has just timed out.
+    TimedOut(&'a mut OutgoingRequest),
+    /// Nothing is overdue. Check again at this time.
+    At(LeaseInstant),
+    /// No request is in flight, so no timer is needed.
+    Idle,
+}
+
+impl Timeouts {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self {
+            timeout,
+            last_received_at: clock::now(),
+            consecutive_timeouts: 0,
+            last_timeout_sent_at: None,
+            timer_deadline: None,
+        }
+    }
+
+    /// Sets the timer's deadline unless it has one. Returns whether it did, so that the driver must start the timer.
+    pub(super) fn arm_timer(&mut self) -> bool {
+        let was_idle = self.timer_deadline.is_none();
+        if was_idle {
+            self.timer_deadline = Some(clock::now() + self.timeout);
+        }
+        was_idle
+    }
+
+    /// Marks the next overdue request as timed out and returns it. If none is overdue, returns when to check again.
+    ///
+    /// Time spent waiting behind requests that are being answered does not count, so every reply restarts the timeouts
+    /// of the remaining requests. The servers of a cluster reply independently, so in a cluster a reply restarts only
+    /// the timeouts of requests that have not been handed to redis-rs yet.
+    pub(super) fn next_timeout<'a>(
+        &mut self,
+        queue: &'a mut RequestQueue,
+        now: LeaseInstant,
+        is_cluster: bool,
+    ) -> NextTimeout<'a> {
+        let timeout = self.timeout;
+        let Some((pending, has_started)) = queue.oldest_awaited() else {
+            let is_idle = queue.in_flight_count() == 0;
+            return if is_idle { NextTimeout::Idle } else { NextTimeout::At(now + timeout) };
+        };
+        let has_own_timeout = is_cluster && has_started;
+        let timeout_start = if has_own_timeout {
+            pending.timeout_start
+        } else {
+            pending.timeout_start.max(self.last_received_at)
+        };
+        if timeout_start + timeout > now {
+            return NextTimeout::At(timeout_start + timeout);
+        }
+        let sent_at = pending.request.sent_at();
+        if self.last_timeout_sent_at.replace(sent_at) != Some(sent_at) {
+            self.consecutive_timeouts += 1;
+        }
+        queue.time_out_oldest_awaited().map_or(NextTimeout::Idle, NextTimeout::TimedOut)
+    }
+
+    /// Whether enough consecutive requests have timed out to justify a new connection.
+    const fn is_unresponsive(&self) -> bool {
+        self.consecutive_timeouts >= MAX_CONSECUTIVE_TIMEOUTS
+    }
+
+    /// Records that a reply arrived, and resets the count of consecutive timeouts.
+    pub(super) fn on_received(&mut self, now: LeaseInstant) {
+        self.last_received_at = now;
+        self.consecutive_timeouts = 0;
+        self.last_timeout_sent_at = None;
+    }
+}
 
 /// The driver's single timer for all request timeouts of a connection.
 pub(super) struct RequestTimer {
@@ -53,7 +146,7 @@ impl RequestTimer {
         deferred: &mut Deferred,
     ) {
         let timeout = connection.context.node_timeout;
-        while let Some(deadline) = pipeline.timer_deadline {
+        while let Some(deadline) = pipeline.timeouts.timer_deadline {
             if self.armed_for.replace(deadline) != Some(deadline) {
                 self.sleep.as_mut().reset(clock::to_tokio(deadline));
             }
@@ -64,11 +157,12 @@ impl RequestTimer {
             let fired_late = now > deadline + timeout / 4;
             if fired_late && self.timeout_extensions < MAX_TIMEOUT_EXTENSIONS {
                 self.timeout_extensions += 1;
-                pipeline.timer_deadline = Some(now + timeout / 4);
+                pipeline.timeouts.timer_deadline = Some(now + timeout / 4);
                 continue;
             }
             self.timeout_extensions = 0;
-            pipeline.timer_deadline = connection.time_out_requests(pipeline, now, deferred);
+            pipeline.timeouts.timer_deadline =
+                connection.time_out_requests(pipeline, now, deferred);
         }
         self.armed_for = None;
     }
@@ -83,9 +177,9 @@ impl Connection {
         let timeout = self.context.node_timeout;
         let mut pipeline = lock(&self.pipeline);
         let timer_overdue =
-            pipeline.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);
+            pipeline.timeouts.timer_deadline.is_some_and(|deadline| now > deadline + timeout / 2);
         // A driver that has received a reply recently is merely busy.
-        if timer_overdue && now > pipeline.last_received_at + timeout {
+        if timer_overdue && now > pipeline.timeouts.last_received_at + timeout {
             self.time_out_requests(&mut pipeline, now, &mut deferred);
             // The next caller opens a new connection, whose driver is spawned on a runtime that is running.
             pipeline
@@ -106,34 +200,28 @@ impl Connection {
         let is_cluster = !self.connection_id.is_single_server;
         let failure = Failure::TimedOut(context.node_timeout);
         // Only requests in flight can time out, so a node that has gone silent gets the whole backlog.
-        if pipeline.last_received_at + context.node_timeout <= now {
+        if pipeline.timeouts.last_received_at + context.node_timeout <= now {
             self.drain_backlog_up_to(usize::MAX, pipeline, deferred);
         }
         let next_check_at = loop {
-            let pending = match pipeline.next_timeout(now, is_cluster) {
-                NextTimeout::TimedOut(pending) => pending,
+            let request = match pipeline.timeouts.next_timeout(&mut pipeline.queue, now, is_cluster)
+            {
+                NextTimeout::TimedOut(request) => request,
                 NextTimeout::At(next_check_at) => break Some(next_check_at),
                 NextTimeout::Idle => break None,
             };
             deferred.timeout_count += 1;
-            match &mut pending.request {
-                OutgoingRequest::Command(claim_cmd) if claim_cmd.is_undo => {}
+            match request {
                 OutgoingRequest::Command(claim_cmd) => {
-                    let outcome = Outcome::TimedOut(context.error(failure.clone()));
-                    let wakeups = claim_cmd.claim.record_outcome(
-                        context.index,
-                        claim_cmd.round_command,
-                        self.connection_id,
-                        outcome,
-                    );
-                    deferred.claims.push((claim_cmd.claim.clone(), wakeups));
+                    let completion = Completion::TimedOut(failure.clone());
+                    claim_cmd.clone().complete(completion, context, self.connection_id, deferred);
                 }
                 OutgoingRequest::Query(query) => {
                     deferred.complete_query(query, Err(failure.clone()));
                 }
             }
         };
-        if pipeline.is_unresponsive() && pipeline.disconnect.is_none() {
+        if pipeline.timeouts.is_unresponsive() && pipeline.status.is_open() {
             // One unresponsive server of a cluster is no reason to back off from the others.
             let scope = if is_cluster { FailureScope::Shard } else { FailureScope::Node };
             pipeline.retire(scope, &failure);

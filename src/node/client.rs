@@ -1,7 +1,4 @@
 //! [`NodeClient`]: one interface for a manager's requests to a Redis node or an in-memory node.
-//!
-//! A *claim* is the local state of one attempt to acquire a lock, and of the lock that results. A *release notice* is a
-//! pub/sub message that a lock was released.
 
 use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
 

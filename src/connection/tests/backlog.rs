@@ -17,8 +17,8 @@ fn complete(connection: &Connection, count: usize) {
     let mut deferred = Deferred::default();
     let mut pipeline = lock(&connection.pipeline);
     for _ in 0..count {
-        let (seq, _) = pipeline.start_next().unwrap();
-        pipeline.take(seq).unwrap();
+        let (seq, _) = pipeline.queue.start_next().unwrap();
+        pipeline.queue.take(seq).unwrap();
     }
     connection.drain_backlog(&mut pipeline, &mut deferred);
     drop(pipeline);

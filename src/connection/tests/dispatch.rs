@@ -13,7 +13,7 @@ const UNANNOUNCED: &str = "*2\r\n<id>\r\n:5\r\n";
 fn exchange(connection: &Connection, request: OutgoingRequest, reply: &str) -> Encoding {
     send(connection, request);
     let mut pipeline = lock(&connection.pipeline);
-    let Some((seq, OutgoingRequest::Command(claim_cmd))) = pipeline.start_next() else {
+    let Some((seq, OutgoingRequest::Command(claim_cmd))) = pipeline.queue.start_next() else {
         panic!("the command was not enqueued")
     };
     let encoding = claim_cmd.encoding;
@@ -45,7 +45,7 @@ fn grant_after_withdrawal_requires_another_release_only_on_cluster() {
         let (connection, claim) = (driverless(is_single_server), claim());
         send(&connection, command(&claim, ACQUIRE));
         let mut pipeline = lock(&connection.pipeline);
-        let Some((seq, OutgoingRequest::Command(acquire))) = pipeline.start_next() else {
+        let Some((seq, OutgoingRequest::Command(acquire))) = pipeline.queue.start_next() else {
             panic!("the command was not enqueued")
         };
         assert!(acquire.may_send());
@@ -65,7 +65,7 @@ fn denied_publish_disables_publishing_on_connection() {
     let connection = driverless(SINGLE_SERVER);
     for (reply, can_publish) in [(RELEASED, true), (UNANNOUNCED, false), (RELEASED, false)] {
         exchange(&connection, command(&claim(), RELEASE), reply);
-        assert_eq!(lock(&connection.pipeline).can_publish, can_publish);
+        assert_eq!(lock(&connection.pipeline).server.can_publish, can_publish);
     }
 }
 
@@ -164,7 +164,7 @@ const REQUEST_TURN: Command =
 
 /// Starts the next queued command as the driver would, and returns its sequence number.
 fn start_next(connection: &Connection) -> u64 {
-    lock(&connection.pipeline).start_next().expect("a command is queued").0
+    lock(&connection.pipeline).queue.start_next().expect("a command is queued").0
 }
 
 fn reject(connection: &Connection, seq: u64, error: &str) {
@@ -182,7 +182,10 @@ fn turn_key_error_after_withdrawal_requires_another_release_only_on_cluster() {
         claim.withdraw();
         exchange(&connection, command(&claim, RELEASE), RELEASED);
         reject(&connection, seq, "TRYAGAIN Multiple keys request during rehashing of slot");
-        assert!(lock(&connection.pipeline).start_next().is_none(), "the acquire was repeated");
+        assert!(
+            lock(&connection.pipeline).queue.start_next().is_none(),
+            "the acquire was repeated"
+        );
         assert_eq!(claim.nodes_to_release().is_empty(), is_single_server);
     }
 }
@@ -211,6 +214,6 @@ fn error_that_recurs_without_turn_key_is_final_and_does_not_disable_turns() {
         }
     }
     let mut pipeline = lock(&connection.pipeline);
-    assert!(pipeline.start_next().is_none());
-    assert!(!pipeline.is_turn_key_unusable && !pipeline.breaker.is_open());
+    assert!(pipeline.queue.start_next().is_none());
+    assert!(!pipeline.server.is_turn_key_unusable && !pipeline.breaker.is_open());
 }

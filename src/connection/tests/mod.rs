@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    admission::VoteEligibility,
+    admission::Admission,
     context::{Deferred, ReachabilityLog},
     established::Connection,
     native_driver::NativeDriver,
@@ -45,8 +45,7 @@ const TICK: Duration = Duration::from_millis(1);
 const TTL: Duration = Duration::from_secs(60);
 const ACQUIRE: Command = Command::Acquire { ttl: TTL, proposal: 7, precedence: Precedence::Ignore };
 const RELEASE: Command = Command::Release { release_id: Some(7), keep_marked: None };
-const ELIGIBLE: VoteEligibility =
-    VoteEligibility { quarantined_until: None, exclusion_cause: None };
+const ADMITTED: Admission = Admission { quarantined_until: None, exclusion_cause: None };
 const SINGLE_SERVER: bool = true;
 const CLUSTER: bool = false;
 
@@ -64,7 +63,7 @@ fn node_context() -> Arc<NodeContext> {
 
 /// Creates a connection without a write buffer or a driver. The test acts as the redis-rs driver.
 fn driverless(is_single_server: bool) -> Arc<Connection> {
-    Connection::new(node_context(), 0, ELIGIBLE, is_single_server, None, None)
+    Connection::new(node_context(), 0, ADMITTED, is_single_server, None, None)
 }
 
 /// Creates a claim for an unfenced lock.
@@ -106,7 +105,7 @@ fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
     let (reader, writer) = split(client);
     let buffer = WriteBuffer::new(Box::new(writer));
     let connection =
-        Connection::new(node_context(), 0, ELIGIBLE, SINGLE_SERVER, None, Some(buffer));
+        Connection::new(node_context(), 0, ADMITTED, SINGLE_SERVER, None, Some(buffer));
     let driver = NativeDriver::new(connection.clone(), reader, Vec::new());
     rt::spawn(&Handle::current(), driver.run());
     (connection, server)
@@ -251,8 +250,8 @@ async fn three_consecutive_timeouts_retire_connection() {
         assert!(connection.retirement().is_none());
         assert!(matches!(get(&connection, &[call]).await, Err(Failure::TimedOut(_))));
     }
-    let disconnect = connection.retirement().unwrap();
-    assert!(disconnect.failure_count > 0 && matches!(disconnect.cause, Failure::TimedOut(_)));
+    let retirement = connection.retirement().unwrap();
+    assert!(retirement.failure_count > 0 && matches!(retirement.cause, Failure::TimedOut(_)));
 }
 
 /// A caller on another runtime must not wait forever if the connection's runtime is not being driven.

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     LockManager, Node,
-    connection::{pipeline::Disconnect, reconnect::ConnectAttempt},
+    connection::reconnect::{ConnectAttempt, Outage},
 };
 
 /// A managed connection to the first of two nodes. Its server replies only if the test does so.
@@ -74,7 +74,7 @@ async fn on_reconnect_fires_only_for_recovered_node_that_may_vote() {
     {
         let Fixture { managed, listener, reconnects } = fixture(NODE_TIMEOUT).await;
         let (connection, mut server) = connection(32);
-        lock(&connection.pipeline).eligibility.exclusion_cause = excluded;
+        lock(&connection.pipeline).admission.exclusion_cause = excluded;
         managed.shared.connect(ConnectAttempt {
             failure_count: failures,
             idle_connection: Some(connection.clone()),
@@ -113,7 +113,7 @@ async fn request_waiting_for_connect_fails_after_node_timeout() {
 async fn excluded_server_receives_no_release_and_next_query_reconnects() {
     let fixture = fixture(NODE_TIMEOUT).await;
     let (connection, mut server) = connection(32);
-    lock(&connection.pipeline).eligibility.exclusion_cause = Some(Failure::UnexpectedReply);
+    lock(&connection.pipeline).admission.exclusion_cause = Some(Failure::UnexpectedReply);
     lock(&fixture.managed.shared.state).phase = Phase::Up(connection);
     fixture.managed.execute(&claim().identity, RELEASE).await.unwrap_err();
     assert!(!matches!(server.read_u8().now_or_never(), Some(Ok(_))));
@@ -127,11 +127,7 @@ async fn backoff_doubles_up_to_one_second_with_quarter_jitter() {
     let mut state = ConnectionState::new();
     let since = Instant::now();
     for (failures, millis) in [(0, 0), (1, 50), (2, 100), (9, 1_000)] {
-        state.phase = Phase::Down(Disconnect {
-            since,
-            cause: Failure::NotConnected,
-            failure_count: failures,
-        });
+        state.phase = Phase::Down(Outage::new(since, Failure::NotConnected, failures));
         for _ in 0..50 {
             let delay = (state.reconnect_at().unwrap() - since).as_millis();
             assert!((millis..=millis * 5 / 4).contains(&delay), "{delay} ms after {failures}");

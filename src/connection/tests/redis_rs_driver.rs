@@ -87,7 +87,7 @@ fn start_next_skips_removed_requests() {
     let connection = driverless(SINGLE_SERVER);
     (0..3).for_each(|_| send(&connection, query_request()));
     let mut pipeline = lock(&connection.pipeline);
-    pipeline.take(1).unwrap();
-    let started = [(); 3].map(|()| pipeline.start_next().map(|(seq, _)| seq));
+    pipeline.queue.take(1).unwrap();
+    let started = [(); 3].map(|()| pipeline.queue.start_next().map(|(seq, _)| seq));
     assert_eq!(started, [Some(0), Some(2), None]);
 }

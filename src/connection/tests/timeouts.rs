@@ -3,7 +3,10 @@
 use std::task::{Context, Waker};
 
 use super::*;
-use crate::connection::{pipeline::NextTimeout, timeouts::RequestTimer};
+use crate::connection::{
+    pipeline::Pipeline,
+    timeouts::{NextTimeout, RequestTimer},
+};
 
 /// Checks the timer, and returns how many requests timed out.
 fn check(timer: &mut RequestTimer, connection: &Connection) -> usize {
@@ -24,7 +27,10 @@ async fn late_timer_extends_timeout_three_times() {
         sleep(NODE_TIMEOUT + late_by).await;
         for _ in 0..extensions {
             assert_eq!(check(&mut timer, &connection), 0);
-            assert_eq!(lock(&connection.pipeline).timer_deadline, Some(clock::now() + quarter));
+            assert_eq!(
+                lock(&connection.pipeline).timeouts.timer_deadline,
+                Some(clock::now() + quarter)
+            );
             sleep(quarter + late_by).await;
         }
         assert_eq!(check(&mut timer, &connection), 1);
@@ -39,7 +45,7 @@ async fn driver_counts_as_stalled_only_if_late_and_not_receiving() {
         let connection = driverless(SINGLE_SERVER);
         send(&connection, query_request());
         sleep(received_after).await;
-        lock(&connection.pipeline).on_received(clock::now());
+        lock(&connection.pipeline).timeouts.on_received(clock::now());
         for (time, is_retired) in [(grace, false), (TICK, true)] {
             sleep(time).await;
             connection.time_out_if_driver_stalled();
@@ -54,18 +60,19 @@ async fn cluster_reply_restarts_timeout_only_for_unstarted_requests() {
     let after = |halves| clock::now() + NODE_TIMEOUT / 2 * halves;
     (0..2).for_each(|_| send(&connection, query_request()));
     let mut pipeline = lock(&connection.pipeline);
-    pipeline.start_next().unwrap();
-    pipeline.on_received(after(1));
+    let Pipeline { queue, timeouts, .. } = &mut *pipeline;
+    queue.start_next().unwrap();
+    timeouts.on_received(after(1));
     assert!(
-        matches!(pipeline.next_timeout(after(1), false), NextTimeout::At(deadline) if deadline == after(3))
+        matches!(timeouts.next_timeout(queue, after(1), false), NextTimeout::At(deadline) if deadline == after(3))
     );
     assert!(
-        matches!(pipeline.next_timeout(after(1), true), NextTimeout::At(deadline) if deadline == after(2))
+        matches!(timeouts.next_timeout(queue, after(1), true), NextTimeout::At(deadline) if deadline == after(2))
     );
     for (now, next) in [(2, 3), (3, 5)] {
-        assert!(matches!(pipeline.next_timeout(after(now), true), NextTimeout::TimedOut(_)));
+        assert!(matches!(timeouts.next_timeout(queue, after(now), true), NextTimeout::TimedOut(_)));
         assert!(
-            matches!(pipeline.next_timeout(after(now), true), NextTimeout::At(deadline) if deadline == after(next))
+            matches!(timeouts.next_timeout(queue, after(now), true), NextTimeout::At(deadline) if deadline == after(next))
         );
     }
 }
@@ -102,7 +109,7 @@ async fn undo_timeout_does_not_fail_release() {
 
 #[tokio::test(start_paused = true)]
 async fn send_is_rejected_after_idle_limit() {
-    let connection = Connection::new(node_context(), 0, ELIGIBLE, true, Some(NODE_TIMEOUT), None);
+    let connection = Connection::new(node_context(), 0, ADMITTED, true, Some(NODE_TIMEOUT), None);
     sleep(NODE_TIMEOUT).await;
     send(&connection, query_request());
     sleep(TICK).await;

@@ -37,7 +37,7 @@ async fn inline_write_wakes_driver_only_to_start_timer() {
     let connection = Connection::new(
         node_context(),
         0,
-        ELIGIBLE,
+        ADMITTED,
         true,
         None,
         Some(WriteBuffer::new(Box::new(sink()))),
@@ -47,7 +47,7 @@ async fn inline_write_wakes_driver_only_to_start_timer() {
         drop(get(&connection, &[1]));
         let pipeline = lock(&connection.pipeline);
         assert_eq!(pipeline.driver_waker.is_none(), is_woken);
-        assert_eq!(pipeline.timer_deadline, Some(clock::now() + NODE_TIMEOUT));
+        assert_eq!(pipeline.timeouts.timer_deadline, Some(clock::now() + NODE_TIMEOUT));
     }
 }
 
@@ -65,7 +65,7 @@ async fn driver_yields_once_before_writing_batch() {
     for (calls, polls) in [(BATCH_THRESHOLD - 1, 1), (BATCH_THRESHOLD, 2)] {
         let (reader, _server) = duplex(1);
         let buffer = WriteBuffer::new(Box::new(sink()));
-        let connection = Connection::new(node_context(), 0, ELIGIBLE, true, None, Some(buffer));
+        let connection = Connection::new(node_context(), 0, ADMITTED, true, None, Some(buffer));
         let mut driver = pin!(NativeDriver::new(connection.clone(), reader, Vec::new()).run());
         assert!((0..calls).all(|_| connection.send(query_request(), WriteMode::Later).is_ok()));
         for poll in 1..=polls {

@@ -1,7 +1,6 @@
 //! A manager's client for an in-memory node.
 //!
-//! A *claim* is the local state of one attempt to acquire a lock. The outcomes of its commands are recorded on it. A
-//! *fault* is an outage or delay that a test has injected into the node.
+//! A *fault* is an outage or delay that a test has injected into the node.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
