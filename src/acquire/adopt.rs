@@ -1,11 +1,7 @@
 //! Creates a guard for a lock that already exists on the nodes.
 //!
-//! To *adopt* a lock is to verify it on a majority, extend it and hold it. A [`LockTicket`](crate::LockTicket) names
-//! the lock to adopt. To *join* a lock, as `acquire_or_extend` does, is to look up the lock that an owner token holds
-//! and then adopt it.
-//!
-//! An *attempt ID* distinguishes acquisitions that use the same caller-supplied owner token. A *claim* is the local
-//! state behind a guard.
+//! Adoption verifies the lock on a majority, extends it and holds it. A ticket names the lock; joining first looks up the
+//! lock that an owner token holds.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! [`ClaimGuard`] owns a claim from before its first command until its release. A *claim* is the local state of one
-//! acquire attempt and of the lock that it becomes.
+//! [`ClaimGuard`] owns a claim from before its first command until its release.
 //!
 //! The attempt's future owns the `ClaimGuard` first, and the public `LockGuard` takes it over on success. Dropping
 //! either sends a release to every node that was sent a command and has not refused the lock. The release is queued

@@ -1,6 +1,4 @@
 //! Explicit extension of a held lock, with or without retries.
-//!
-//! A lock's *claim* is its local state. A *round* sends the extend command once to every node.
 
 use std::{sync::Arc, time::Duration};
 

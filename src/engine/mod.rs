@@ -1,7 +1,4 @@
 //! The state that all clones of a manager share: the nodes, the open claims, the wait queues and the background task.
-//!
-//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. It is *withdrawn* when its
-//! owner gives it up, and stays *open* until its release is confirmed or has ended.
 
 pub(crate) mod claim_guard;
 mod events;

@@ -1,5 +1,4 @@
-//! Outage detection. A *round* is one command sent to a set of nodes. It shows an *outage* if so many nodes fail that a
-//! majority cannot reply.
+//! Outage detection. A round shows an *outage* if so many nodes fail that a majority cannot reply.
 
 use tokio::time::Instant;
 

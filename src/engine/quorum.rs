@@ -1,7 +1,4 @@
 //! The nodes of a manager and their clients: sends rounds, waits for their results and subscribes to release notices.
-//!
-//! A *round* is one command sent to a set of nodes. Its replies are recorded on the *claim*, the local state of one
-//! acquire attempt and of the lock that it becomes. A release *notice* is the pub/sub message that announces a release.
 
 use std::{
     convert::Infallible,

@@ -3,9 +3,6 @@
 //! The task starts on the runtime where the manager is first used. When that runtime shuts down, the task moves to
 //! another runtime that the manager has been used on. If there is none, pending work stays in the registry until the
 //! manager is next used.
-//!
-//! A *claim* is the local state of a lock, or of an attempt to acquire one. It is *withdrawn* once its owner has given
-//! it up. The registry keeps it until it is *settled*, which means that no more commands will be sent for it.
 
 use std::{
     convert::Infallible,

@@ -1,6 +1,6 @@
 //! The turns that this manager's waiters have requested on the nodes, so that each is given up when its request ends.
 //!
-//! A node lets the waiter that has the *turn* take a lock before younger requests (`protocol/lua/turn.lua`). A turn
+//! A node lets the waiter that has the turn take a lock before younger requests (`protocol/lua/turn.lua`). A turn
 //! that is left behind keeps the free lock idle for a while. Under overload that would happen all the time, because the
 //! oldest waiter is also the next to be cancelled.
 //!

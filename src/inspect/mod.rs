@@ -1,8 +1,5 @@
 //! Queries for the state of locks and the health of nodes.
 //!
-//! A node's *vote* is the state of a key on that node. A *mark* replaces the owner token of a released lock whose key
-//! stays in Redis: it is *kept* until `min_hold` is over, or *done* after `LockGuard::complete`.
-//!
 //! Everything here is read-only, except for [`remove`].
 
 pub(crate) mod list;

@@ -1,7 +1,6 @@
 //! The guard: a held lock, released when dropped.
 //!
-//! The lock's state is in its [`Claim`], which the guard shares with the background task. A loss counts as *reported*
-//! once it has been logged or returned to the caller. Dropping a guard with an unreported loss logs a warning.
+//! The lock's state is in its [`Claim`], which the guard shares with the background task.
 
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 

@@ -2,9 +2,6 @@
 //!
 //! [`Lost`] resolves when the lock is lost, and [`Loss`] does so without borrowing the guard. [`WhileHeld`] drops its
 //! work when the lock is lost. [`WarnBefore`] resolves some time before the deadline.
-//!
-//! All of them watch a [`Claim`], the local state of a held lock. Returning a loss to the caller marks it as
-//! *reported*, which suppresses the warning that a lost guard otherwise logs when it is dropped.
 
 use std::{
     fmt,

@@ -1,8 +1,7 @@
 //! The public locking API: requests, guards and loss signals.
 //!
 //! This file holds the steps that all request types share: validating the options before anything is sent, running the
-//! acquire loop, and wrapping the acquired claim in a [`LockGuard`]. A *claim* is the local state of one attempt to
-//! acquire a lock, and of the held lock if the attempt succeeds.
+//! acquire loop, and wrapping the acquired claim in a [`LockGuard`].
 
 pub(crate) mod any_request;
 mod blocking;

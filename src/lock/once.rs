@@ -1,6 +1,4 @@
 //! `run_once` and `complete`: run work under a lock, then mark the key as done so that the work is not repeated.
-//!
-//! The *done mark* replaces the owner token under the key, and blocks every acquire for the duration `keep`.
 
 use std::{convert::Infallible, time::Duration};
 

@@ -1,6 +1,4 @@
 //! [`LockRequest`]: the request for a single lock.
-//!
-//! To *join* a lock is to extend and share a lock that the same owner token already holds.
 
 use std::{
     fmt,

@@ -1,7 +1,4 @@
 //! [`LockSet`]: several held locks that are extended, lost and released together.
-//!
-//! Each lock's state is in its [`Claim`]. A loss counts as *reported* once it has been logged or returned to the
-//! caller.
 
 use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 

@@ -1,6 +1,4 @@
 //! How long a holder may rely on a lock: TTL limits, the drift allowance, and the deadline of a majority of votes.
-//!
-//! A *vote* is one node's grant of the lock.
 
 use std::time::Duration;
 

@@ -1,11 +1,8 @@
 //! The registry of a manager's open claims, indexed by ID and by key.
 //!
-//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. A claim is inserted before its
-//! first command is sent, and is *withdrawn* when its owner gives it up, which normally starts its release. A claim is
-//! *settled* when no more commands will be sent for it: its release has finished, or it was given up without a release.
-//!
-//! A claim is *open* while it is in the registry. It is removed when it is settled, or earlier if a majority has
-//! confirmed its release and only retries to the other nodes remain; see [`release`].
+//! A claim is inserted before its first command is sent, and is *open* while it is in the registry. It is *settled* when
+//! no more commands will be sent for it: its release has finished, or it was forgotten. It is removed then, or earlier if
+//! a majority has confirmed its release and only retries to the other nodes remain; see [`release`].
 
 mod release;
 

@@ -1,9 +1,5 @@
 //! Drives the release of a claim, from the first release command until the claim leaves the registry.
 //!
-//! A *claim* is the local state of one acquire attempt and of the lock that it becomes. It is *withdrawn* once its
-//! owner has given it up, and *settled* once no more commands will be sent for it. A *round* sends the release once to
-//! each node that still needs it.
-//!
 //! The release is sent immediately, on the thread that drops the claim's guard. The connections report progress through
 //! a callback, so no task has to wait for the replies. The release is retried on nodes that do not reply, until the key
 //! must have expired on all of them.

@@ -1,7 +1,7 @@
 //! Automatic renewal: tracks when each lock is due, extends due locks in batches and reports expired ones.
 //!
-//! A lock's *claim* is its local state, and its *deadline* is the end of its validity. A *round* sends one command to a
-//! set of nodes. A renewal is *decided* once a majority has confirmed it, or it is certain that no majority will.
+//! Nothing here moves a deadline: only the replies that the connections record on a claim do. A renewal is *decided* once
+//! a majority has confirmed it, or it is certain that no majority will.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
