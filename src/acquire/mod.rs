@@ -46,7 +46,7 @@ use crate::{
         Engine,
         claim_guard::ClaimGuard,
         outage::{Outage, QuorumHealth},
-        queue::{Event, LocalHolder, QueueGuard, Signal, SignalCounts, queue_name},
+        queue::{Event, LocalHolder, QueueGuard, QueueId, Signal, SignalCounts},
         quorum::Subscriptions,
     },
     error::{Error, Result},
@@ -129,8 +129,8 @@ struct Acquire {
     spec: LockSpec,
     /// The keys to choose from, for `lock_any` and semaphores.
     group: Option<AnyOf>,
-    /// The name of the local wait queue.
-    queue_name: Arc<str>,
+    /// The local wait queue.
+    queue_id: QueueId,
     policy: WaitPolicy,
     metrics: AcquireMetrics,
     /// The error of the last failed attempt. It becomes the source of the `WaitTimeout` error if the wait times out.
@@ -157,7 +157,7 @@ impl Acquire {
                 engine.quorum.node_count(),
             ),
             metrics: AcquireMetrics::start(spec.label),
-            queue_name: queue_name(group.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
+            queue_id: QueueId::new(group.as_ref().map_or_else(|| from_ref(&spec.key), AnyOf::keys)),
             engine,
             spec,
             group,
@@ -177,7 +177,7 @@ impl Acquire {
             }
         }
         let _waiting = WaiterGauge::start(self.spec.label);
-        let queue_guard = self.engine.queues.enqueue(&self.queue_name, self.keys());
+        let queue_guard = self.engine.queues.enqueue(&self.queue_id, self.keys());
         // Declared after `queue_guard`, so that the turns are given up before the next waiter can make an attempt.
         let mut turns = self.no_turns();
         // A reader would otherwise wait for the round trips of the readers ahead. And the waiters ahead of
@@ -554,7 +554,7 @@ impl Acquire {
     }
 
     fn outage(&self) -> Option<Outage> {
-        self.engine.queues.outage(&self.queue_name)
+        self.engine.queues.outage(&self.queue_id)
     }
 
     fn keys(&self) -> &[Arc<Key>] {

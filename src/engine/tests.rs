@@ -48,7 +48,7 @@ impl Fixture {
     }
 
     pub(crate) fn enqueue(&self) -> QueueGuard {
-        self.engine.queues.enqueue(&self.key.name, from_ref(&self.key))
+        self.engine.queues.enqueue(&queue::QueueId::Key(self.key.name.clone()), from_ref(&self.key))
     }
 
     async fn lock(&self, ttl: Duration) -> LockGuard {

@@ -13,7 +13,7 @@ use self::builder::LockManagerBuilder;
 use crate::{
     acquire::adopt,
     election::Election,
-    engine::Engine,
+    engine::{Engine, queue::QueueId},
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, list, remove},
     lock::{
@@ -355,7 +355,7 @@ impl LockManager {
     #[doc(hidden)]
     #[must_use]
     pub fn outage(&self, key: &str) -> Option<Error> {
-        let outage = self.engine.queues.outage(key)?;
+        let outage = self.engine.queues.outage(&QueueId::Key(key.into()))?;
         Some(outage.summary.into_error(key))
     }
 

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use crate::error::{Error, Result};
 
 /// Maximum length in bytes of a key, and separately of the key prefix.
-pub(crate) const MAX_KEY_LEN: usize = 512;
+const MAX_KEY_LEN: usize = 512;
 
 const FENCE_SUFFIX: &str = ":fence";
 /// Ends like the counter's name, so that the same ACL pattern allows both.

@@ -110,7 +110,7 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
         let mut max = Duration::ZERO;
         for _ in 0..100 {
             let mut acquire = acquire_without_turns(&manager);
-            let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
+            let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
             acquire.engine.queues.on_released("k", 7, || false);
             let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
             acquire
@@ -167,7 +167,7 @@ async fn attempt_from_behind_head_is_followed_by_retry_delay() {
     let retry = Retry::jittered(3 * SECOND, Duration::ZERO).max_retries(1);
     let mut acquire = acquire(&manager, Limits { retry, ..limits(None) });
     acquire.spec.join_existing = true;
-    let head = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
+    let head = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
     let (outcome, ()) = tokio::join!(acquire.run(), async {
         tokio::time::sleep(SECOND).await;
         drop(head);
@@ -181,7 +181,7 @@ async fn attempt_goes_to_all_nodes_in_outage() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
     (acquire.policy.contention, acquire.policy.has_rival) = (RACING, true);
-    let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
+    let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
     assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     record_outage(&acquire, Instant::now());
     assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
@@ -199,7 +199,7 @@ async fn outage_deadline_limits_all_attempts_except_unqueued_first() {
     let manager = LockManager::in_memory();
     let started = Instant::now();
     let mut acquire = acquire(&manager, limits(None));
-    let _queue_guard = acquire.engine.queues.enqueue(&acquire.queue_name, acquire.keys());
+    let _queue_guard = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
     record_outage(&acquire, started);
     assert_eq!(acquire.plan().deadline, None);
     acquire.policy.on_queued();

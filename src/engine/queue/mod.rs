@@ -10,6 +10,7 @@
 //! key for releases without trying to acquire it. A *round* is one command sent to a set of nodes, and an *outage*
 //! lasts while rounds fail to reach a majority of the nodes.
 
+mod map;
 pub(crate) mod observers;
 mod recent;
 pub(crate) mod slots;
@@ -17,7 +18,6 @@ pub(crate) mod slots;
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     future::poll_fn,
-    hash::{DefaultHasher, Hash, Hasher},
     mem,
     sync::{Arc, Mutex},
     task::{Poll, Waker},
@@ -25,17 +25,15 @@ use std::{
 
 use tokio::time::Instant;
 
+pub(crate) use self::map::QueueId;
 use self::{
+    map::{GroupId, QueueMap},
     observers::Observers,
     recent::{NoticeAge, RecentReleases, Source},
     slots::Slots,
 };
 use super::outage::{Outage, QuorumHealth};
-use crate::{
-    rt::clock::LeaseInstant,
-    rt::lock,
-    types::key::{Key, MAX_KEY_LEN},
-};
+use crate::{rt::clock::LeaseInstant, rt::lock, types::key::Key};
 
 /// A manager's wait queues: one for each key that has waiters, and one for each `lock_any` or semaphore group.
 #[derive(Debug, Default)]
@@ -45,10 +43,9 @@ pub(crate) struct Queues {
 
 #[derive(Debug, Default)]
 struct QueueTable {
-    /// The queues by their [`queue_name`].
-    queues: HashMap<Arc<str>, WaitQueue>,
-    /// For each key, the queue names of the groups that contain it.
-    groups: HashMap<Arc<str>, Vec<Arc<str>>>,
+    queues: QueueMap,
+    /// For each key, the groups that contain it.
+    groups: HashMap<Arc<str>, Vec<GroupId>>,
     observers: Observers,
     /// The key that this manager released last. A request for a group tries it first.
     last_released: Option<Arc<str>>,
@@ -90,10 +87,10 @@ struct Waiter {
 }
 
 impl Queues {
-    /// Appends a waiter to the queue for `keys`. `name` is their [`queue_name`].
-    pub(crate) fn enqueue(self: &Arc<Self>, name: &Arc<str>, keys: &[Arc<Key>]) -> QueueGuard {
+    /// Appends a waiter to the queue for `keys`. `id` is their [`QueueId`].
+    pub(crate) fn enqueue(self: &Arc<Self>, id: &QueueId, keys: &[Arc<Key>]) -> QueueGuard {
         let mut state = lock(&self.state);
-        let queue = state.get_or_create(name, keys);
+        let queue = state.get_or_create(id, keys);
         let waiter_id = queue.next_waiter_id;
         let initial_counts = queue.signal_counts;
         let started_as_head = queue.head().is_none();
@@ -109,7 +106,7 @@ impl Queues {
         drop(state);
         QueueGuard {
             queues: self.clone(),
-            queue_name: name.clone(),
+            queue_id: id.clone(),
             waiter_id,
             started_as_head,
             initial_counts,
@@ -148,7 +145,7 @@ impl Queues {
 
     /// Signals to the head of every queue that a node has reconnected.
     pub(crate) fn on_reconnected(&self) {
-        for queue in lock(&self.state).sorted_queues() {
+        for queue in lock(&self.state).queues.sorted() {
             queue.signal(Signal::Reconnected);
         }
     }
@@ -172,54 +169,59 @@ impl Queues {
 
     /// Whether a request of this manager is waiting for `key` alone.
     pub(crate) fn has_waiters(&self, key: &Key) -> bool {
-        lock(&self.state).queues.contains_key(&key.name)
+        lock(&self.state).queues.by_key.contains_key(&key.name)
     }
 
-    /// The ongoing outage that affects the named queue: see [`QueueTable::outage_for`].
-    pub(crate) fn outage(&self, queue_name: &str) -> Option<Outage> {
-        lock(&self.state).outage_for(queue_name).cloned()
+    /// The ongoing outage that affects this queue: see [`QueueTable::outage_for`].
+    pub(crate) fn outage(&self, queue_id: &QueueId) -> Option<Outage> {
+        lock(&self.state).outage_for(queue_id).cloned()
     }
 
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.state).queues.is_empty()
+        let queues = &lock(&self.state).queues;
+        queues.by_key.is_empty() && queues.by_group.is_empty()
     }
 
     /// Wakes all waiters and observers because the manager is closing. From now on, waiters do not sleep.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.is_closed = true;
-        state.sorted_queues().into_iter().for_each(WaitQueue::wake_all);
+        state.queues.sorted().for_each(WaitQueue::wake_all);
         state.observers.notify_all();
     }
 }
 
 impl QueueTable {
-    /// The queues sorted by name, so that the order of wake-ups is deterministic.
-    fn sorted_queues(&mut self) -> Vec<&mut WaitQueue> {
-        let mut queues: Vec<_> = self.queues.iter_mut().collect();
-        queues.sort_unstable_by_key(|(key, _)| *key);
-        queues.into_iter().map(|(_, queue)| queue).collect()
-    }
-
-    /// Returns the queue with this name. A new queue for several keys is also registered in `groups`.
-    fn get_or_create(&mut self, name: &Arc<str>, keys: &[Arc<Key>]) -> &mut WaitQueue {
+    /// Returns the queue with this ID. A group's new queue is also registered in `groups`.
+    fn get_or_create(&mut self, id: &QueueId, keys: &[Arc<Key>]) -> &mut WaitQueue {
         let Self { queues, groups, .. } = self;
-        queues.entry(name.clone()).or_insert_with(|| {
-            let group = if keys.len() > 1 { keys } else { &[] };
-            for key in group {
-                groups.entry(key.name.clone()).or_default().push(name.clone());
-            }
-            let slots = Some(group).filter(|group| !group.is_empty()).map(Slots::new);
-            WaitQueue { slots, ..WaitQueue::default() }
-        })
+        match id {
+            QueueId::Key(name) => queues.by_key.entry(name.clone()).or_default(),
+            QueueId::Group(group) => queues.by_group.entry(*group).or_insert_with(|| {
+                for key in keys {
+                    groups.entry(key.name.clone()).or_default().push(*group);
+                }
+                WaitQueue { slots: Some(Slots::new(keys)), ..WaitQueue::default() }
+            }),
+        }
     }
 
-    /// Unregisters the keys of a group whose queue has been removed.
-    fn remove_group(&mut self, name: &Arc<str>, slots: &Slots) {
+    fn remove(&mut self, id: &QueueId) {
+        match id {
+            QueueId::Key(name) => drop(self.queues.by_key.remove(name)),
+            QueueId::Group(group) => self.remove_group(*group),
+        }
+    }
+
+    /// Removes a group's queue, and unregisters its keys.
+    fn remove_group(&mut self, id: GroupId) {
+        let Some(slots) = self.queues.by_group.remove(&id).and_then(|queue| queue.slots) else {
+            return;
+        };
         for key in slots.names() {
             if let Entry::Occupied(mut groups) = self.groups.entry(key.clone()) {
-                groups.get_mut().retain(|group| group != name);
+                groups.get_mut().retain(|group| *group != id);
                 if groups.get().is_empty() {
                     groups.remove();
                 }
@@ -253,9 +255,9 @@ impl QueueTable {
     /// Visits the queue for `key` and the queues of all groups that contain it.
     fn for_each_queue(&mut self, key: &str, mut visit: impl FnMut(&mut WaitQueue)) {
         let Self { queues, groups, .. } = self;
-        queues.get_mut(key).into_iter().for_each(&mut visit);
+        queues.by_key.get_mut(key).into_iter().for_each(&mut visit);
         for group in groups.get(key).into_iter().flatten() {
-            queues.get_mut(group).into_iter().for_each(&mut visit);
+            queues.by_group.get_mut(group).into_iter().for_each(&mut visit);
         }
     }
 
@@ -278,27 +280,26 @@ impl QueueTable {
         if is_first_for_manager && is_first_for_key {
             // Wake the heads of the other queues, so that they check whether their keys are affected too. If only this
             // key is unavailable, each of them makes one unnecessary attempt.
-            for queue in self.sorted_queues() {
+            for queue in self.queues.sorted() {
                 queue.signal(Signal::Resync);
             }
         }
     }
 
-    /// The ongoing outage that affects the named queue. If there is no such queue, that is the manager-wide outage.
+    /// The ongoing outage that affects this queue. If there is no such queue, that is the manager-wide outage.
     /// Otherwise returns `None` until the queue has seen an outage itself, and then whichever of the two began first.
     /// The manager-wide outage alone does not affect an existing queue, because it was observed for other keys and the
     /// nodes may have recovered since without being queried.
-    fn outage_for(&self, queue_name: &str) -> Option<&Outage> {
+    fn outage_for(&self, queue_id: &QueueId) -> Option<&Outage> {
         // A request that does not wait has no queue, so only the manager-wide outage is known.
-        let Some(queue) = self.queues.get(queue_name) else { return self.outage.as_deref() };
+        let Some(queue) = self.queues.get(queue_id) else { return self.outage.as_deref() };
         let queue_outage = queue.outage.as_deref()?;
         self.outage.as_deref().into_iter().chain([queue_outage]).min_by_key(|outage| outage.started)
     }
 
     /// Whether the waiter should stop sleeping, because `event` has occurred or the manager is closed.
     fn is_ready(&self, event: Event, queue_guard: &QueueGuard) -> bool {
-        let Some(queue) = self.queues.get(&*queue_guard.queue_name).filter(|_| !self.is_closed)
-        else {
+        let Some(queue) = self.queues.get(&queue_guard.queue_id).filter(|_| !self.is_closed) else {
             return true;
         };
         match event {
@@ -310,17 +311,6 @@ impl QueueTable {
             }
         }
     }
-}
-
-/// The name of the queue for `keys`. For a single key, that is the key's name. A group's name is padded beyond the
-/// maximum key length, so that it cannot collide with the name of a key.
-pub(crate) fn queue_name(keys: &[Arc<Key>]) -> Arc<str> {
-    if let [key] = keys {
-        return key.name.clone();
-    }
-    let mut hasher = DefaultHasher::new();
-    keys.iter().for_each(|key| key.name.hash(&mut hasher));
-    format!("any of {:x} {:>width$}", hasher.finish(), keys.len(), width = MAX_KEY_LEN).into()
 }
 
 /// Starts an outage, or updates the summary of the current one and keeps its start time. Returns whether an outage was
@@ -401,7 +391,7 @@ impl WaitQueue {
 #[derive(Debug)]
 pub(crate) struct QueueGuard {
     queues: Arc<Queues>,
-    queue_name: Arc<str>,
+    queue_id: QueueId,
     waiter_id: u64,
     /// Whether the waiter has already been removed from the queue, so that `Drop` has nothing to do.
     has_left: bool,
@@ -424,11 +414,11 @@ impl QueueGuard {
     ) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = lock(&self.queues.state);
-            let outage_since = state.outage_for(&self.queue_name).map(|outage| outage.started);
+            let outage_since = state.outage_for(&self.queue_id).map(|outage| outage.started);
             if state.is_ready(event, self) || outage_since != seen_outage_since {
                 return Poll::Ready(());
             }
-            if let Some(queue) = state.queues.get_mut(&*self.queue_name)
+            if let Some(queue) = state.queues.get_mut(&self.queue_id)
                 && let Some(position) = queue.position(self.waiter_id)
             {
                 queue.waiters[position].waker = Some(cx.waker().clone());
@@ -444,7 +434,7 @@ impl QueueGuard {
 
     /// The start of the ongoing outage, if any.
     pub(crate) fn outage_since(&self) -> Option<Instant> {
-        lock(&self.queues.state).outage_for(&self.queue_name).map(|outage| outage.started)
+        lock(&self.queues.state).outage_for(&self.queue_id).map(|outage| outage.started)
     }
 
     /// The current signal counts. Copy them before an attempt to detect the signals that arrive during or after it.
@@ -460,7 +450,7 @@ impl QueueGuard {
     /// Leaves the queue after acquiring the lock as a reader. If this waiter is the head, the readers behind it are
     /// admitted, unless they were admitted together with it.
     pub(crate) fn leave_as_reader(self) {
-        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&self.queue_id)
             && queue.is_head(self.waiter_id)
             && !queue.is_admitted(self.waiter_id)
         {
@@ -473,7 +463,7 @@ impl QueueGuard {
     /// If the list of readers may be full, the next batches start small and double. Otherwise
     /// each reader that leaves would make all waiting ones try again.
     pub(crate) fn end_admission(&self, is_list_full: bool) {
-        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&self.queue_id)
             && let Some(position) = queue.position(self.waiter_id)
         {
             let was_admitted = mem::take(&mut queue.waiters[position].is_admitted);
@@ -500,7 +490,7 @@ impl QueueGuard {
 
     /// Lets the next waiter act as the head (`true`), or ends that (`false`). This waiter keeps its position.
     pub(crate) fn set_skipped(&self, is_skipped: bool) {
-        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&*self.queue_name)
+        if let Some(queue) = lock(&self.queues.state).queues.get_mut(&self.queue_id)
             && let Some(position) = queue.position(self.waiter_id)
         {
             queue.waiters[position].is_skipped = is_skipped;
@@ -511,21 +501,16 @@ impl QueueGuard {
     }
 
     fn read<T>(&self, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
-        lock(&self.queues.state).queues.get(&*self.queue_name).map(read)
+        lock(&self.queues.state).queues.get(&self.queue_id).map(read)
     }
 
     /// Removes this waiter, and removes the queue too if no other waiter is left.
     fn leave(&mut self, holder: Option<LocalHolder>) {
         self.has_left = true;
         let mut state = lock(&self.queues.state);
-        let Entry::Occupied(mut entry) = state.queues.entry(self.queue_name.clone()) else {
-            return;
-        };
-        let queue = entry.get_mut();
+        let Some(queue) = state.queues.get_mut(&self.queue_id) else { return };
         if queue.waiters.len() == 1 {
-            if let Some(slots) = entry.remove().slots {
-                state.remove_group(&self.queue_name, &slots);
-            }
+            state.remove(&self.queue_id);
             return;
         }
         let was_head = queue.is_head(self.waiter_id);

@@ -23,7 +23,7 @@ fn key(name: &str) -> [Arc<Key>; 1] {
 }
 
 fn enqueue(queues: &Arc<Queues>, keys: &[Arc<Key>]) -> QueueGuard {
-    queues.enqueue(&queue_name(keys), keys)
+    queues.enqueue(&QueueId::new(keys), keys)
 }
 
 fn queues() -> Arc<Queues> {
@@ -276,15 +276,15 @@ fn release_resync_and_reconnect_wake_head() {
 fn outage_keeps_first_start_time_and_latest_summary() {
     let (queues, key, start) = (queues(), key("k"), Instant::now());
     let queue_guard = enqueue(&queues, &key);
-    assert!(queues.outage("k").is_none() && queue_guard.outage_since().is_none());
+    assert!(queues.outage(&QueueId::new(&key)).is_none() && queue_guard.outage_since().is_none());
     queues.record_health(&key[0], start, &outage_health(2));
     queues.record_health(&key[0], start + SECOND, &outage_health(3));
     queues.record_health(&key[0], start + SECOND, &QuorumHealth::Unknown);
-    let outage = queues.outage("k").unwrap();
+    let outage = queues.outage(&QueueId::new(&key)).unwrap();
     assert_eq!((outage.started, outage.summary.needed), (start, 3));
     assert_eq!(queue_guard.outage_since(), Some(start));
     queues.record_health(&key[0], start + 2 * SECOND, &QuorumHealth::Available);
-    assert!(queues.outage("k").is_none() && queue_guard.outage_since().is_none());
+    assert!(queues.outage(&QueueId::new(&key)).is_none() && queue_guard.outage_since().is_none());
 }
 
 #[test]
