@@ -35,7 +35,7 @@ use self::{
     no_wait::attempt_retrying_splits,
     policy::{
         Cause, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, GiveUp, Health, Limits, Plan, Sleep,
-        WaitPolicy, turn::TurnState,
+        SleepKind, WaitPolicy, turn::TurnState,
     },
     spec::{Fanout, LockSpec},
     turns::RequestedTurns,
@@ -403,7 +403,7 @@ impl Acquire {
             is_head = queue_guard.is_ready(Event::Head);
             // With unlimited retries, an immediate attempt costs nothing. With limited retries, the retry policy's
             // delay must pass first; see the sleep below.
-            if is_head && !sleep.is_limited_delay() {
+            if is_head && sleep.kind != SleepKind::LimitedDelay {
                 return Ok(None);
             }
             if let Some(joined) = self.join().await {
@@ -442,7 +442,8 @@ impl Acquire {
             }
             self.check_outage_deadline()?;
             let now = Instant::now();
-            let has_ended = |Sleep { until, wake_on }| {
+            let has_ended = |Sleep { until, kind }| {
+                let wake_on = kind.wake_on();
                 now >= until || queue_guard.is_ready(Event::Signal { seen_counts: seen, wake_on })
             };
             // If neither has ended, an outage has cut the sleep short, so that a last retry can be made.
@@ -485,7 +486,7 @@ impl Acquire {
         seen: SignalCounts,
         sleep: Sleep,
     ) -> bool {
-        let event = Event::Signal { seen_counts: seen, wake_on: sleep.wake_on };
+        let event = Event::Signal { seen_counts: seen, wake_on: sleep.kind.wake_on() };
         let is_in_time = self.wait_for_event(queue_guard, event, Some(sleep.until)).await;
         if queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen) {
             self.policy.on_notice();

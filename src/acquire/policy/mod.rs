@@ -13,10 +13,10 @@
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | any state | a release notice arrives | [`RACING`] |
-//! | `Idle` | the votes are split | [`RACING`] |
-//! | [`RACING`] | another client won the race | `Backoff` with a wider window |
-//! | `Backoff` | the waiter sleeps | `Backoff` with twice the window, and finally `Exhausted` |
+//! | any state | a release notice arrives | `Racing` |
+//! | `Idle` | the votes are split | `Racing` |
+//! | `Racing` | another client won the race | `Backoff` with a wider window |
+//! | `Racing` or `Backoff` | the waiter sleeps | `Backoff` with twice the window, and finally `Exhausted` |
 //! | `Exhausted` | the blocking lock is about to expire | `Idle` |
 
 pub(super) mod turn;
@@ -55,8 +55,8 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// Caps the user's delay, which could otherwise overflow a timer.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// The initial back-off state, used while all waiters compete for a lock that has just become free.
-pub(super) const RACING: Contention = Contention::Backoff(Duration::from_millis(2));
+/// The first back-off window, that of [`Contention::Racing`].
+const RACE_WINDOW: Duration = Duration::from_millis(2);
 /// The back-off window after losing a race on several nodes. The faster client will almost certainly get the lock.
 const LOST_RACE_WINDOW: Duration = Duration::from_millis(8);
 /// The back-off window after losing a race on a single node. The faster client certainly has the lock, so a retry only
@@ -65,22 +65,12 @@ const LOST_RACE_WINDOW_SINGLE: Duration = Duration::from_millis(128);
 /// Caps the attempt duration that the back-off takes into account. A longer attempt indicates a slow node rather than a
 /// distant one.
 const MAX_ATTEMPT_DURATION: Duration = Duration::from_millis(125);
-/// If the last full round is older than this, the next attempt is a full round too (unless the waiter is [`RACING`]).
+/// If the last full round is older than this, the next attempt is a full round too (unless the waiter is racing).
 /// A probe that one node refuses cannot reveal that the other nodes are down.
 pub(super) const FULL_ROUND_MAX_AGE: Duration = Duration::from_millis(100);
 /// Limits consecutive probes that find the same blocker. It may be a key that a dead client left on the probed node
 /// alone, in which case a full round would succeed.
 const MAX_PROBE_STREAK: u32 = 2;
-
-/// The signals that end an ordinary sleep between attempts.
-const SLEEP_ENDS_ON: &[Signal] = &[Signal::MaybeFree, Signal::Resync];
-/// The signals that end the delay of a retry policy with a limited number of retries. `Resync` is left out, so that no
-/// retry is spent merely because a notice may have been missed.
-const LIMITED_DELAY_ENDS_ON: &[Signal] = &[Signal::MaybeFree];
-/// The signals that end a sleep during an outage.
-const OUTAGE_ENDS_ON: &[Signal] = &[Signal::MaybeFree, Signal::Reconnected];
-/// The signals that end the wait for a lock that the previous waiter in this queue has acquired.
-const LOCAL_HOLD_ENDS_ON: &[Signal] = &[Signal::Release, Signal::Resync];
 
 /// The caller's limits on how long and how often to try.
 pub(crate) struct Limits {
@@ -160,14 +150,31 @@ pub(super) struct Plan {
 #[derive(Clone, Copy)]
 pub(super) struct Sleep {
     pub(super) until: Instant,
-    /// The signals that end the sleep early.
-    pub(super) wake_on: &'static [Signal],
+    pub(super) kind: SleepKind,
 }
 
-impl Sleep {
-    /// Whether this sleep is the delay of a retry policy with a limited number of retries. It is not during an outage.
-    pub(super) fn is_limited_delay(self) -> bool {
-        self.wake_on == LIMITED_DELAY_ENDS_ON
+/// Why a waiter sleeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SleepKind {
+    /// An ordinary sleep between attempts.
+    Ordinary,
+    /// The delay of a retry policy with a limited number of retries, outside an outage.
+    LimitedDelay,
+    Outage,
+    /// The previous waiter in this queue has acquired the lock.
+    LocalHold,
+}
+
+impl SleepKind {
+    /// The signals that end the sleep early.
+    pub(super) const fn wake_on(self) -> &'static [Signal] {
+        match self {
+            Self::Ordinary => &[Signal::MaybeFree, Signal::Resync],
+            // `Resync` is left out, so that no retry is spent merely because a notice may have been missed.
+            Self::LimitedDelay => &[Signal::MaybeFree],
+            Self::Outage => &[Signal::MaybeFree, Signal::Reconnected],
+            Self::LocalHold => &[Signal::Release, Signal::Resync],
+        }
     }
 }
 
@@ -186,6 +193,8 @@ pub(super) enum GiveUp {
 pub(super) enum Contention {
     /// No competing attempts are suspected.
     Idle,
+    /// All waiters compete for a lock that has just become free. The back-off starts with [`RACE_WINDOW`].
+    Racing,
     /// The next delay is a random part of this window. A wider window is used if attempts are slow.
     Backoff(Duration),
     /// The window has reached its cap and the lock is still held. Further split votes do not restart the back-off,
@@ -297,7 +306,7 @@ impl WaitPolicy {
     }
 
     fn can_probe_first(&self, now: Instant) -> bool {
-        if self.contention == RACING {
+        if self.contention == Contention::Racing {
             // Probe during a race, because clients that all send to every node split the votes. A probe costs a round
             // trip, though, and there is no race without a rival or for the waiter that has the turn.
             let may_split = self.has_rival && self.turn.taken_at.is_none();
@@ -378,7 +387,7 @@ impl WaitPolicy {
             }
         }
         let is_held = matches!(failure.cause, Cause::Held { .. });
-        let has_lost_race = self.contention == RACING && is_held;
+        let has_lost_race = self.contention == Contention::Racing && is_held;
         let is_behind_turn = failure.hints.has_yielded
             || matches!(failure.precedence, Precedence::Request { .. })
                 && is_held
@@ -386,7 +395,7 @@ impl WaitPolicy {
         self.has_rival |= failure.hints.retry_soon || has_lost_race || is_behind_turn;
         if failure.hints.retry_soon {
             if self.contention == Contention::Idle {
-                self.contention = RACING;
+                self.contention = Contention::Racing;
             }
         } else if has_lost_race {
             let window =
@@ -410,7 +419,7 @@ impl WaitPolicy {
             } else {
                 OUTAGE_BACKOFF.jittered_delay(self.outage_streak.saturating_sub(1), rng())
             };
-            return Sleep { until: env.now + delay, wake_on: OUTAGE_ENDS_ON };
+            return Sleep { until: env.now + delay, kind: SleepKind::Outage };
         }
         let mut delay = match failure.cause {
             Cause::Held { .. } if !is_limited => self.delay_behind_holder(failure, env, rng()),
@@ -430,8 +439,8 @@ impl WaitPolicy {
                 }
             }
         }
-        let wake_on = if is_limited { LIMITED_DELAY_ENDS_ON } else { SLEEP_ENDS_ON };
-        Sleep { until: env.now + delay, wake_on }
+        let kind = if is_limited { SleepKind::LimitedDelay } else { SleepKind::Ordinary };
+        Sleep { until: env.now + delay, kind }
     }
 
     /// The delay after a refusal, if retries are unlimited. `random` is in `[0, 1)`.
@@ -440,6 +449,7 @@ impl WaitPolicy {
         let attempt_duration = env.now.saturating_duration_since(failure.started);
         let min_window = 2 * attempt_duration.min(MAX_ATTEMPT_DURATION);
         let delay = match self.contention {
+            Contention::Racing => self.back_off(RACE_WINDOW, min_window, random),
             Contention::Backoff(window) => self.back_off(window, min_window, random),
             _ if env.is_subscribed => FALLBACK_POLL_INTERVAL + FALLBACK_POLL_JITTER.mul_f64(random),
             _ => self.retry_delay(random),
@@ -476,12 +486,12 @@ impl WaitPolicy {
     /// round.
     pub(super) fn on_local_holder(&mut self, max_expiry: Instant, now: Instant) -> Sleep {
         self.last_full_round = Some(now);
-        Sleep { until: max_expiry.min(now + FALLBACK_POLL_INTERVAL), wake_on: LOCAL_HOLD_ENDS_ON }
+        Sleep { until: max_expiry.min(now + FALLBACK_POLL_INTERVAL), kind: SleepKind::LocalHold }
     }
 
     /// Records that a release notice has arrived. Waiters in every process are now about to race for the lock.
     pub(super) const fn on_notice(&mut self) {
-        self.contention = RACING;
+        self.contention = Contention::Racing;
     }
 }
 

@@ -79,10 +79,10 @@ impl Waiter {
     }
 
     /// The delay and the wake-up signals after a failure, if every random number is 0.5.
-    fn sleep(&mut self, failed: FailedAttempt) -> (Duration, &'static [Signal]) {
+    fn sleep(&mut self, failed: FailedAttempt) -> (Duration, SleepKind) {
         self.fail(failed).unwrap();
         let sleep = self.policy.next_sleep(&failed, &self.env, &mut || 0.5);
-        (sleep.until - self.env.now, sleep.wake_on)
+        (sleep.until - self.env.now, sleep.kind)
     }
 
     /// The shortest and the longest of many delays, each drawn from the current state.
@@ -104,7 +104,11 @@ fn expiring(expires_in: Duration) -> Cause {
 
 /// The state after this many sleeps in a race.
 fn backoff(sleeps: u32) -> Contention {
-    Contention::Backoff(Duration::from_millis(2 << sleeps))
+    if sleeps == 0 {
+        Contention::Racing
+    } else {
+        Contention::Backoff(Duration::from_millis(2 << sleeps))
+    }
 }
 
 fn fixed(delay: Duration) -> Retry {
@@ -236,7 +240,7 @@ fn wait_timeout_replaces_default_outage_timeout() {
 #[test]
 fn limited_policy_keeps_its_delay_in_outage() {
     let mut waiter = Waiter::with(fixed(SECOND).max_retries(3), None);
-    assert_eq!(waiter.sleep(waiter.outage()), (SECOND, OUTAGE_ENDS_ON));
+    assert_eq!(waiter.sleep(waiter.outage()), (SECOND, SleepKind::Outage));
 }
 
 #[test]
@@ -256,7 +260,7 @@ fn outage_streak_survives_inconclusive_attempt_but_not_successful_round() {
         let mut waiter = Waiter::new();
         waiter.fail(waiter.outage()).unwrap();
         waiter.fail(FailedAttempt { health, ..waiter.failed(HELD) }).unwrap();
-        assert_eq!(waiter.sleep(waiter.outage()), (MILLI * delay, OUTAGE_ENDS_ON));
+        assert_eq!(waiter.sleep(waiter.outage()), (MILLI * delay, SleepKind::Outage));
     }
 }
 
@@ -264,7 +268,7 @@ fn outage_streak_survives_inconclusive_attempt_but_not_successful_round() {
 fn limited_policy_keeps_its_delay_under_contention() {
     let mut waiter = Waiter::with(fixed(SECOND).max_retries(3), None);
     waiter.policy.on_notice();
-    assert_eq!(waiter.sleep(waiter.failed(HELD)), (SECOND, LIMITED_DELAY_ENDS_ON));
+    assert_eq!(waiter.sleep(waiter.failed(HELD)), (SECOND, SleepKind::LimitedDelay));
 }
 
 #[test]
@@ -273,7 +277,7 @@ fn failure_without_holder_uses_retry_delay_up_to_a_year() {
     for (delay, expected) in [(months, months), (Duration::MAX, MAX_DELAY)] {
         let mut waiter = Waiter::with(fixed(delay), None);
         waiter.env.is_subscribed = true;
-        assert_eq!(waiter.sleep(waiter.failed(Cause::Other)), (expected, SLEEP_ENDS_ON));
+        assert_eq!(waiter.sleep(waiter.failed(Cause::Other)), (expected, SleepKind::Ordinary));
     }
 }
 
@@ -312,8 +316,8 @@ fn split_votes_start_backoff_and_lost_race_widens_it() {
         let mut waiter = Waiter::new();
         waiter.policy.is_single_node = single_node;
         waiter.fail(FailedAttempt { hints: RETRY_SOON, ..waiter.failed(HELD) }).unwrap();
-        assert_eq!(waiter.policy.contention, RACING);
-        assert_eq!(waiter.sleep(waiter.failed(HELD)), (MILLI * delay, SLEEP_ENDS_ON));
+        assert_eq!(waiter.policy.contention, Contention::Racing);
+        assert_eq!(waiter.sleep(waiter.failed(HELD)), (MILLI * delay, SleepKind::Ordinary));
     }
 }
 
@@ -352,7 +356,7 @@ fn waiter_behind_local_holder_sleeps_until_expiry_or_fallback_poll() {
         let mut waiter = Waiter::new();
         let now = waiter.env.now;
         let sleep = waiter.policy.on_local_holder(now + ttl, now);
-        assert_eq!((sleep.until, sleep.wake_on), (now + delay, LOCAL_HOLD_ENDS_ON));
+        assert_eq!((sleep.until, sleep.kind), (now + delay, SleepKind::LocalHold));
         assert_eq!(waiter.plan().fanout, Fanout::ProbeFirst);
     }
 }

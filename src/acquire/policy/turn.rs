@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, RACING, SLEEP_ENDS_ON,
-    Sleep, WaitPolicy,
+    Cause, Contention, Env, FALLBACK_POLL_INTERVAL, FailedAttempt, Plan, RACE_WINDOW, Sleep,
+    SleepKind, WaitPolicy,
 };
 use crate::{
     acquire::{failure::Hints, spec::Fanout},
@@ -103,7 +103,10 @@ impl WaitPolicy {
         env: &Env,
         random: f64,
     ) -> Option<Sleep> {
-        if self.turn.since.is_none() || !self.turn.is_available || !sleep.is_limited_delay() {
+        if self.turn.since.is_none()
+            || !self.turn.is_available
+            || sleep.kind != SleepKind::LimitedDelay
+        {
             return None;
         }
         let first_due = self.limits.started + MIN_WAIT;
@@ -113,10 +116,11 @@ impl WaitPolicy {
         let delay = match self.contention {
             // A retry after the first notice may have reached some nodes before the release did. No further
             // notice may follow, and a turn on a free lock ends soon.
+            Contention::Racing => self.back_off(RACE_WINDOW, Duration::ZERO, random),
             Contention::Backoff(window) => self.back_off(window, Duration::ZERO, random),
             Contention::Idle | Contention::Exhausted => FALLBACK_POLL_INTERVAL,
         };
-        Some(Sleep { until: sleep.until.min(env.now + delay), wake_on: SLEEP_ENDS_ON })
+        Some(Sleep { until: sleep.until.min(env.now + delay), kind: SleepKind::Ordinary })
     }
 
     /// Plans an attempt that only requests the turn. Returns `None` if there are no notices: the
@@ -132,7 +136,7 @@ impl WaitPolicy {
     /// end of a dead waiter's turn.
     pub(in crate::acquire) fn on_turn_request_failed(&mut self, hints: Hints) {
         if (hints.retry_soon || hints.has_yielded) && self.contention == Contention::Idle {
-            self.contention = RACING;
+            self.contention = Contention::Racing;
         }
     }
 

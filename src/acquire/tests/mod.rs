@@ -13,7 +13,7 @@ use tokio::time::advance;
 
 use super::{
     failure::Hints,
-    policy::{Contention, DEFAULT_OUTAGE_TIMEOUT, FULL_ROUND_MAX_AGE, RACING},
+    policy::{Contention, DEFAULT_OUTAGE_TIMEOUT, FULL_ROUND_MAX_AGE, SleepKind},
     *,
 };
 use crate::{
@@ -112,7 +112,7 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
             let mut acquire = acquire_without_turns(&manager);
             let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
             acquire.engine.queues.on_released("k", 7, || false);
-            let sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::MaybeFree] };
+            let sleep = Sleep { until: Instant::now() + SECOND, kind: SleepKind::LimitedDelay };
             acquire
                 .sleep(&queue_guard, queue_guard.initial_counts, sleep, &mut acquire.no_turns())
                 .await
@@ -130,7 +130,7 @@ async fn split_votes_are_retried_sooner_than_lost_race() {
 
 #[tokio::test(start_paused = true)]
 async fn leftover_on_first_node_blocks_only_few_attempts() {
-    for (contention, blocked) in [(Contention::Idle, 2), (RACING, 3)] {
+    for (contention, blocked) in [(Contention::Idle, 2), (Contention::Racing, 3)] {
         let nodes = [(); 3].map(|()| Node::in_memory());
         let manager = LockManager::quorum(nodes.clone()).build().unwrap();
         let mut acquire = acquire(&manager, limits(None));
@@ -180,7 +180,7 @@ async fn attempt_from_behind_head_is_followed_by_retry_delay() {
 async fn attempt_goes_to_all_nodes_in_outage() {
     let manager = LockManager::in_memory();
     let mut acquire = acquire(&manager, limits(None));
-    (acquire.policy.contention, acquire.policy.has_rival) = (RACING, true);
+    (acquire.policy.contention, acquire.policy.has_rival) = (Contention::Racing, true);
     let queue_guard = acquire.engine.queues.enqueue(&acquire.queue_id, acquire.keys());
     assert_eq!(acquire.plan().fanout, Fanout::ProbeFirst);
     record_outage(&acquire, Instant::now());
@@ -190,7 +190,7 @@ async fn attempt_goes_to_all_nodes_in_outage() {
     // This manager has never connected.
     let manager = LockManager::quorum(["redis://127.0.0.1:1"; 1]).build().unwrap();
     let mut acquire = self::acquire(&manager, limits(None));
-    (acquire.policy.contention, acquire.policy.has_rival) = (RACING, true);
+    (acquire.policy.contention, acquire.policy.has_rival) = (Contention::Racing, true);
     assert_eq!(acquire.plan().fanout, Fanout::AllWithHealth);
 }
 

@@ -85,7 +85,7 @@ async fn reconnect_during_attempt_does_not_end_next_sleep() {
     let fixture = Fixture::new(1);
     let queue_guard = fixture.enqueue();
     fixture.engine.queues.on_reconnected();
-    let next_sleep = Sleep { until: Instant::now() + SECOND, wake_on: &[Signal::Reconnected] };
+    let next_sleep = Sleep { until: Instant::now() + SECOND, kind: SleepKind::Outage };
     acquire(&fixture.manager, limits(None))
         .sleep(
             &queue_guard,
