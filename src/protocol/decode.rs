@@ -320,4 +320,25 @@ mod tests {
             prop_assert_eq!(key_state.is_ok(), token >= 0);
         }
     }
+
+    #[test]
+    fn scripts_and_decoder_agree_on_reply_codes() {
+        use crate::protocol::script::assert_constant;
+
+        assert_constant("NOT_OURS", NOT_OURS);
+        assert_constant("ATTEMPT_ENDED", ATTEMPT_ENDED);
+        assert_constant("GONE", GONE);
+        assert_constant("OTHER_OWNER", OTHER_OWNER);
+        assert_constant("GRANTED", GRANTED);
+        assert_constant("OURS", OURS);
+        assert_constant("INSPECTED", INSPECTED);
+        assert_constant("UNANNOUNCED", UNANNOUNCED);
+        assert_constant("SAME_OWNER", SAME_OWNER);
+        assert_constant("DONE", DONE);
+        assert_constant("HAS_TURN", HAS_TURN);
+        assert_constant("FOREIGN", FOREIGN);
+        assert_constant("NEEDS_TURN_KEY", NEEDS_TURN_KEY);
+        assert_constant("YIELDED", YIELDED);
+        assert_constant("RESTORED", GRANTED);
+    }
 }

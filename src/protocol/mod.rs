@@ -27,6 +27,9 @@ use crate::{
     types::{key::Key, validity::ceil_millis},
 };
 
+/// The `since` argument of an acquire that ignores turns.
+const IGNORE_TURNS: u64 = 0;
+
 /// How a command is sent to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
@@ -176,11 +179,13 @@ impl EncodedCommand<'_> {
         args.number(self.request_id.get());
     }
 
-    /// The last argument of an acquire, which is 0 if it ignores turns, and absent if it only yields to them.
+    /// The last argument of an acquire, which is absent if it only yields to turns.
     fn since_arg(&self, precedence: Precedence) -> Option<u64> {
         self.identity.key.fence.as_ref()?;
         match (precedence, self.turn_key) {
-            (Precedence::Ignore, _) | (_, TurnKey::Rejected(_) | TurnKey::Unusable) => Some(0),
+            (Precedence::Ignore, _) | (_, TurnKey::Rejected(_) | TurnKey::Unusable) => {
+                Some(IGNORE_TURNS)
+            }
             (Precedence::Yield, _) => None,
             (Precedence::Request { since }, _) => Some(since),
         }
@@ -281,7 +286,11 @@ pub(crate) fn scripts() -> [(&'static str, &'static str); 6] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{attempt_id::AttemptId, key::FencingConfig, token::OwnerToken};
+    use crate::types::{
+        attempt_id::AttemptId,
+        key::FencingConfig,
+        token::{Mark, OwnerToken, READERS_PREFIX},
+    };
 
     const NONDETERMINISTIC: [&str; 3] = ["'PTTL'", "'TTL'", "'TIME'"];
     const WRITE_COMMANDS: [&str; 5] = ["'SET'", "'DEL'", "'PEXPIRE'", "'INCR", "'PUBLISH'"];
@@ -303,6 +312,15 @@ mod tests {
             let writes = after.iter().any(|line| contains_any(line, &WRITE_COMMANDS));
             assert!(replicates_effects || !writes, "{text}");
         }
+    }
+
+    #[test]
+    fn scripts_and_encoder_agree_on_constants() {
+        let quoted = |text: &str| format!("'{}'", text.replace('\u{1}', "\\1"));
+        script::assert_constant("IGNORE_TURNS", quoted(&IGNORE_TURNS.to_string()));
+        script::assert_constant("KEPT_MARK", quoted(Mark::Kept.prefix()));
+        script::assert_constant("DONE_MARK", quoted(Mark::Done.prefix()));
+        script::assert_constant("PREFIX", quoted(READERS_PREFIX));
     }
 
     fn contains_any(line: &str, needles: &[&str]) -> bool {

@@ -38,9 +38,41 @@ impl Script {
     }
 }
 
+/// The name and the source text of each constant that a script declares, as in `local A, B = 1, 'b'`.
+#[cfg(test)]
+fn constants() -> Vec<(&'static str, &'static str)> {
+    let lines = super::scripts().into_iter().flat_map(|(text, _)| text.lines());
+    lines
+        .filter_map(|line| line.strip_prefix("local ")?.split_once(" = "))
+        .flat_map(|(names, values)| names.split(", ").zip(values.split(", ")))
+        .filter(|(name, _)| !name.contains(char::is_lowercase))
+        .collect()
+}
+
+/// Asserts that some script declares the constant `name`, and that all that do give it the value `expected`.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn assert_constant(name: &str, expected: impl std::fmt::Display) {
+    let mut values: Vec<_> = constants()
+        .into_iter()
+        .filter(|(other, _)| *other == name)
+        .map(|(_, value)| value)
+        .collect();
+    values.dedup();
+    assert_eq!(values, [expected.to_string()], "{name}");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Each script declares only the constants that it uses, because every declaration costs the server time.
+    #[test]
+    fn constant_has_same_value_in_all_scripts() {
+        for (name, value) in constants() {
+            assert_constant(name, value);
+        }
+    }
 
     #[test]
     fn comments_and_indentation_are_removed() {

@@ -21,7 +21,7 @@ const MARK_CHAR: char = '\u{1}';
 const NAME_SEPARATOR: &str = "/\u{1}";
 
 /// Starts the value of a shared lock. No owner token starts with it. Must match the Lua scripts.
-pub(super) const READERS_PREFIX: &str = "readers \u{1}";
+pub(crate) const READERS_PREFIX: &str = "readers \u{1}";
 
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;

@@ -4,7 +4,7 @@
 -- ARGV: owner token, TTL in ms, proposed fencing token, TTL of the fence in ms, [attempt ID, [since]], request ID
 --
 -- The attempt ID is '' or absent for a random owner token. With `since`, the request takes the turn if it is the oldest
--- waiter. Without it, the request yields to any turn, and with '0' it ignores turns.
+-- waiter. Without it, the request yields to any turn, and with IGNORE_TURNS it ignores turns.
 --
 -- Replies:
 --   request ID                                    granted with the proposed token
@@ -29,17 +29,23 @@ local HAS_TURN, FOREIGN, NEEDS_TURN_KEY, YIELDED = 8, 9, 10, 11
 -- a space to be appended to the value.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local STATE_ENDED = 'x'
+-- Captures the flag that a waiter may have the turn; see turn.lua.
+local TURN_FLAG_PATTERN = '^(0)%d'
 -- Lua's numbers are exact up to 2^53.
 local MAX_TOKEN = 9e15
--- A counter is a time in microseconds. A fence with a flag or an attempt ID is longer.
-local COUNTER_DIGITS = 16
+-- The length of a fence that holds only a counter, which is a time in microseconds. A flag or an attempt ID adds to it.
+local PLAIN_FENCE_LENGTH = 16
+-- A missing fence reads as the counter 0.
+local MISSING_FENCE = '0'
+-- The value of `since` for a request that ignores turns.
+local IGNORE_TURNS = '0'
 
 local request_id = table.remove(ARGV)
 local lock_key, fence_key, turn_key = KEYS[1], KEYS[2], KEYS[3]
 local owner, ttl, proposal, fence_ttl, attempt_id, since = unpack(ARGV)
 if attempt_id == '' then attempt_id = nil end
 
-local fence = fence_key and redis.pcall('GET', fence_key) or '0'
+local fence = fence_key and redis.pcall('GET', fence_key) or MISSING_FENCE
 if type(fence) == 'table' then return fence end
 
 -- Choose the token. Usually the fence is a plain number below the proposal, and needs no parsing.
@@ -59,8 +65,8 @@ if not plain_counter or plain_counter >= token then
   end
 end
 
-local turn_flag, is_own_turn = #fence ~= COUNTER_DIGITS and string.match(fence, '^(0)%d') or '', false
-local must_check_turn = since ~= '0' and (turn_key or turn_flag ~= '')
+local turn_flag, is_own_turn = #fence ~= PLAIN_FENCE_LENGTH and string.match(fence, TURN_FLAG_PATTERN) or '', false
+local must_check_turn = since ~= IGNORE_TURNS and (turn_key or turn_flag ~= '')
 if must_check_turn and not refusal and not redis.call('GET', lock_key) then
   if not turn_key then return {request_id, NEEDS_TURN_KEY} end
   local yield_ms
@@ -94,7 +100,7 @@ end
 
 local counter, id, state = string.match(fence .. ' ', FENCE_PATTERN)
 local is_this_attempt = value == owner and id == (attempt_id or '')
-local has_lost_counter = fence_key and counter == '0'
+local has_lost_counter = fence_key and counter == MISSING_FENCE
 -- A command that arrives twice gets the same grant. That needs the counter, or else the token would not grow.
 if is_this_attempt and not has_lost_counter then return {request_id, GRANTED, tonumber(counter)} end
 

@@ -5,13 +5,16 @@
 --
 -- Reply: request ID
 
+-- Captures the rest of a fence that begins with the turn's flag.
+local AFTER_TURN_FLAG_PATTERN = '^0(%d.*)'
+
 local lock_key, fence_key, turn_key = unpack(KEYS)
 local since, channel, notice, request_id = unpack(ARGV)
 
 if string.sub(redis.call('GET', turn_key) or '', 1, -2) ~= since then return request_id end
 redis.call('DEL', turn_key)
 
-local unflagged = string.match(redis.call('GET', fence_key) or '', '^0(%d.*)')
+local unflagged = string.match(redis.call('GET', fence_key) or '', AFTER_TURN_FLAG_PATTERN)
 if unflagged then redis.call('SET', fence_key, unflagged, 'KEEPTTL') end
 
 -- Requests that yielded to the turn can go on only if the lock is free or shared. Otherwise its release wakes them.

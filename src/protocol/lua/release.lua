@@ -23,8 +23,8 @@ local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local STATE_ENDED = 'x'
 -- No owner token begins with this byte, so no command matches a marked key.
 local KEPT_MARK, DONE_MARK = '\1', '\1\1'
--- A counter is a time in microseconds. A fence with an attempt ID is longer.
-local COUNTER_DIGITS = 16
+-- See acquire.lua.
+local PLAIN_FENCE_LENGTH = 16
 
 local request_id = table.remove(ARGV)
 local lock_key, fence_key = KEYS[1], KEYS[2]
@@ -44,7 +44,7 @@ local value = redis.pcall('GET', lock_key)
 local fence = fence_key and redis.pcall('GET', fence_key) or ''
 
 -- The usual case: a random owner token holds the lock, and there is nothing to record in the fence.
-if not attempt_id and value == owner and (not fence_key or #fence == COUNTER_DIGITS) then
+if not attempt_id and value == owner and (not fence_key or #fence == PLAIN_FENCE_LENGTH) then
   redis.call('DEL', lock_key)
   return announce(request_id, channel, notice)
 end

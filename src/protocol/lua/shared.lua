@@ -14,8 +14,12 @@
 
 local OTHER_OWNER, GRANTED, OURS, UNANNOUNCED, GONE, NOT_OURS = 0, 1, 2, 5, -1, -3
 local HAS_TURN, FOREIGN, NEEDS_TURN_KEY, YIELDED = 8, 9, 10, 11
+-- No notice is published when a full list has room again, so the reader must poll as it does behind a foreign lock.
+local LIST_FULL = FOREIGN
 -- See acquire.lua.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
+local MISSING_FENCE, TURN_FLAG_PATTERN = '0', '^(0)%d'
+local IGNORE_TURNS = '0'
 local MAX_TOKEN = 9e15
 local PREFIX = 'readers \1'
 -- Every call rewrites the list, so its length limits how long a call blocks the server.
@@ -40,7 +44,7 @@ local function first_line_after(lines, time)
   return #lines + 1
 end
 
-local value, fence = redis.pcall('GET', lock_key), redis.pcall('GET', fence_key) or '0'
+local value, fence = redis.pcall('GET', lock_key), redis.pcall('GET', fence_key) or MISSING_FENCE
 if type(value) == 'table' then
   -- A key of another type is not a lock.
   if mode == 'release' and string.find(value.err, '^WRONGTYPE') then return {request_id, NOT_OURS, 0} end
@@ -109,12 +113,11 @@ if is_exclusive then
   return {request_id, has_turn and conflict == OTHER_OWNER and HAS_TURN or conflict, pttl, hash, name}
 end
 
-local turn_flag, is_own_turn = string.match(fence, '^(0)%d') or '', false
+local turn_flag, is_own_turn = string.match(fence, TURN_FLAG_PATTERN) or '', false
 if not own_end then
   if mode == 'raise' or mode == 'extend' then return {request_id, GONE} end
-  -- No notice is published when there is room again, so the reader must poll as it does behind a foreign lock.
-  if #lines > MAX_LIST_BYTES then return {request_id, FOREIGN, pttl, 'readers'} end
-  if mode == 'acquire' and since ~= '0' and (turn_key or turn_flag ~= '') then
+  if #lines > MAX_LIST_BYTES then return {request_id, LIST_FULL, pttl, 'readers'} end
+  if mode == 'acquire' and since ~= IGNORE_TURNS and (turn_key or turn_flag ~= '') then
     if not turn_key then return {request_id, NEEDS_TURN_KEY} end
     local yield_ms
     yield_ms, turn_flag, is_own_turn = check_turn(turn_key, since, 'r', not value)

@@ -20,6 +20,7 @@
 local RESTORED, OURS, GONE, ATTEMPT_ENDED = 1, 2, -1, -2
 -- See acquire.lua.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
+local MISSING_FENCE, TURN_FLAG_PATTERN = '0', '^(0)%d'
 local STATE_HELD, STATE_ENDED = 'h', 'x'
 local MAX_TOKEN = 9e15
 
@@ -33,7 +34,7 @@ local lock_key, fence_key = KEYS[1], KEYS[2]
 local owner, ttl_text, token_text, fence_ttl, attempt_id, mode = unpack(ARGV)
 local token, ttl = tonumber(token_text), tonumber(ttl_text)
 
-local fence = fence_key and redis.call('GET', fence_key) or '0'
+local fence = fence_key and redis.call('GET', fence_key) or MISSING_FENCE
 local counter, id, state = token, '', ''
 if fence ~= token_text then
   counter, id, state = string.match(fence .. ' ', FENCE_PATTERN)
@@ -68,7 +69,8 @@ if fence_key then
   local new_fence = counter == token and token_text or string.format('%.0f', counter)
   if id ~= '' then new_fence = new_fence .. ' ' .. id .. state end
   -- Keep the flag that a waiter may have the turn; see turn.lua.
-  if string.find(fence, '^0%d') then new_fence = '0' .. new_fence end
+  local turn_flag = string.match(fence, TURN_FLAG_PATTERN)
+  if turn_flag then new_fence = turn_flag .. new_fence end
   -- The fence must outlive the lock, which cannot be identified without it.
   local fence_pttl = redis.call('PTTL', fence_key)
   if fence_pttl > tonumber(fence_ttl) then fence_ttl = fence_pttl end

@@ -154,3 +154,14 @@ impl Keyspace {
         token
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::script::assert_constant;
+
+    #[test]
+    fn list_limit_matches_script() {
+        assert_constant("MAX_LIST_BYTES", MAX_LIST_BYTES);
+    }
+}

@@ -142,3 +142,15 @@ impl TurnTable {
         self.0.retain(|_, turn| turn.expiry > now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::script::assert_constant;
+
+    #[test]
+    fn turn_durations_match_scripts() {
+        assert_constant("LEASE_MS", LEASE.as_millis());
+        assert_constant("GRACE_MS", GRACE.as_millis());
+    }
+}

@@ -26,8 +26,8 @@ pub(super) const REMOVALS: &[(&str, Mutation)] = &[
     ("a reader never lowers the counter", ("'%.0f', math.max(counter, token)", "'%.0f', token")),
     ("writers yield", ("check_turn(turn_key, since, 'w', true)", "nil, turn_flag, false")),
     ("readers yield", ("check_turn(turn_key, since, 'r', not value)", "nil, turn_flag, false")),
-    ("the fence is flagged", ("'0' .. fence", "fence")),
-    ("a writer's renewal keeps the flag", ("'0' .. new_fence", "new_fence")),
+    ("the fence is flagged", ("TURN_FLAG .. fence", "fence")),
+    ("a writer's renewal keeps the flag", ("turn_flag .. new_fence end", "new_fence end")),
     ("a reader keeps the flag", ("new_fence = turn_flag .. string", "new_fence = string")),
     ("only an older waiter takes the turn over", ("tonumber(since) <= tonumber(first)", "true")),
     ("an unused turn is shortened", ("pttl <= GRACE_MS or not is_free", "true")),
@@ -89,5 +89,5 @@ pub(super) const REMOVALS: &[(&str, Mutation)] = &[
 
     // Unfenced locks.
     ("an unfenced lock has no token", ("{request_id, GRANTED, 0}", "request_id")),
-    ("an unfenced acquire can be repeated", ("fence_key and counter == '0'", "counter == '0'")),
+    ("an unfenced acquire can be repeated", ("fence_key and counter == MISSING_FENCE", "counter == MISSING_FENCE")),
 ];
