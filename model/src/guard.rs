@@ -1,6 +1,6 @@
 //! A client in the model: the crate's claim, driven the way `acquire`, renewal and healing drive it.
 
-use redlatch::internals::model::{Ask, Attempt, Count, Leave, Name, Next, Reply};
+use redlatch::internals::model::{Attempt, Command, Counter, Identity, Next, ReleaseMark, Reply};
 
 use crate::shortcut::OmittedRule;
 
@@ -8,13 +8,13 @@ use crate::shortcut::OmittedRule;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// Starts acquiring the lock with this proposal.
-    Acquire(Name, Count),
+    Acquire(Identity, Counter),
     /// Starts adopting or joining the lock that has this token.
-    Adopt(Name, Count),
+    Adopt(Identity, Counter),
     Receive {
         node: u8,
         round: u8,
-        request: Ask,
+        request: Command,
         reply: Reply,
     },
     /// Acts on the votes received so far.
@@ -24,7 +24,7 @@ pub enum Event {
     /// Restores missing keys, as far as the replies to the last renewal allow.
     Heal,
     /// Releases the lock, or cancels the attempt.
-    Release(Leave),
+    Release(ReleaseMark),
 }
 
 /// The part of a guard's state that the search can observe.
@@ -37,7 +37,7 @@ pub enum Stage {
         is_ready: bool,
     },
     Held {
-        token: Count,
+        token: Counter,
         /// The guard has not detected a loss.
         is_valid: bool,
         /// A majority has confirmed the last renewal.
@@ -46,7 +46,7 @@ pub enum Stage {
         may_heal: bool,
     },
     /// `token` is set if the guard ever held the lock, and `release_ok` once the result of the release is known.
-    Released { token: Option<Count>, release_ok: Option<bool> },
+    Released { token: Option<Counter>, release_ok: Option<bool> },
 }
 
 /// A command that a guard sends.
@@ -54,20 +54,20 @@ pub enum Stage {
 pub struct Outgoing {
     pub node: u8,
     pub round: u8,
-    pub request: Ask,
+    pub request: Command,
 }
 
 #[derive(Debug)]
 pub struct Guard {
     attempt: Attempt,
-    name: Name,
+    name: Identity,
     nodes: usize,
     omitted: Option<OmittedRule>,
     /// The token of the lock to adopt or join.
-    adopt_token: Option<Count>,
+    adopt_token: Option<Counter>,
     /// The round of the last renewal, or of the adoption.
     round: u32,
-    token: Option<Count>,
+    token: Option<Counter>,
     is_released: bool,
     has_extended: bool,
     /// The nodes that have not replied to the acquire. Only tracked without [`OmittedRule::UnknownGrant`].
@@ -117,10 +117,10 @@ impl Guard {
 
     fn apply(&mut self, event: Event) {
         match event {
-            Event::Acquire(_, proposal) => drop(self.request_all(Ask::Acquire(proposal))),
-            Event::Adopt(_, token) => self.round = self.request_all(Ask::Adopt(token)),
+            Event::Acquire(_, proposal) => drop(self.request_all(Command::Acquire(proposal))),
+            Event::Adopt(_, token) => self.round = self.request_all(Command::Adopt(token)),
             // Without this rule, `decide` has already counted the raise as confirmed.
-            Event::Receive { request: Ask::Raise(_), .. }
+            Event::Receive { request: Command::Raise(_), .. }
                 if self.omitted == Some(OmittedRule::AwaitedRaise) => {}
             Event::Receive { node, round, request, reply } => {
                 self.receive(node.into(), round.into(), request, reply);
@@ -128,15 +128,16 @@ impl Guard {
             Event::Decide => self.decide(),
             Event::Extend => {
                 self.has_extended = true;
-                self.round = self.request_all(Ask::Extend(self.token.unwrap_or_default()));
+                self.round = self.request_all(Command::Extend(self.token.unwrap_or_default()));
             }
             Event::Heal => self.heal(),
             Event::Release(leave) => self.release(leave),
         }
     }
 
-    fn receive(&mut self, node: usize, round: u32, request: Ask, mut reply: Reply) {
-        if self.omitted == Some(OmittedRule::UnknownGrant) && matches!(request, Ask::Acquire(_)) {
+    fn receive(&mut self, node: usize, round: u32, request: Command, mut reply: Reply) {
+        if self.omitted == Some(OmittedRule::UnknownGrant) && matches!(request, Command::Acquire(_))
+        {
             let Some(index) = self.unanswered.iter().position(|other| *other == node) else {
                 return;
             };
@@ -148,12 +149,12 @@ impl Guard {
         {
             *counter = token;
         }
-        self.attempt.hear(node, round, request, reply);
+        self.attempt.record_reply(node, round, request, reply);
     }
 
     fn heal(&mut self) {
         for node in std::mem::take(&mut self.unanswered) {
-            self.attempt.hear(node, 1, Ask::Acquire(0), Reply::Refused);
+            self.attempt.record_reply(node, 1, Command::Acquire(0), Reply::Refused);
         }
         let has_confirmation = self.attempt.confirmed(self.round) > 0;
         let nodes = match self.omitted {
@@ -167,7 +168,7 @@ impl Guard {
             _ => {}
         }
         if !nodes.is_empty() {
-            self.request(&nodes, Ask::Heal(self.token.unwrap_or_default()));
+            self.request(&nodes, Command::Heal(self.token.unwrap_or_default()));
         }
     }
 
@@ -176,18 +177,18 @@ impl Guard {
             Next::Hold(token) if self.attempt.hold(token) => {
                 self.token = Some(token);
                 if self.name.id != 0 && self.adopt_token.is_none() {
-                    self.request_all(Ask::Mark(token));
+                    self.request_all(Command::Mark(token));
                 }
             }
             Next::Raise(to, nodes) => {
-                let round = self.request(&nodes, Ask::Raise(to));
+                let round = self.request(&nodes, Command::Raise(to));
                 if self.omitted == Some(OmittedRule::AwaitedRaise) {
                     for node in nodes {
-                        self.attempt.hear(node, round, Ask::Raise(to), Reply::Ours(to));
+                        self.attempt.record_reply(node, round, Command::Raise(to), Reply::Ours(to));
                     }
                 }
             }
-            Next::Hold(_) | Next::GiveUp => self.release(Leave::Nothing),
+            Next::Hold(_) | Next::GiveUp => self.release(ReleaseMark::Nothing),
             Next::Wait => {}
         }
     }
@@ -205,30 +206,30 @@ impl Guard {
         self.round > 0 && self.attempt.confirmed(self.round) > self.nodes / 2
     }
 
-    fn release(&mut self, leave: Leave) {
+    fn release(&mut self, leave: ReleaseMark) {
         self.is_released = true;
         let (round, nodes, request) = self.attempt.release(leave);
         self.send(round, &nodes, request);
     }
 
-    fn request_all(&mut self, request: Ask) -> u32 {
+    fn request_all(&mut self, request: Command) -> u32 {
         self.request(&(0..self.nodes).collect::<Vec<_>>(), request)
     }
 
-    fn request(&mut self, nodes: &[usize], request: Ask) -> u32 {
-        let (round, nodes) = self.attempt.ask(nodes, request);
+    fn request(&mut self, nodes: &[usize], request: Command) -> u32 {
+        let (round, nodes) = self.attempt.begin_round(nodes, request);
         self.send(round, &nodes, request);
         round
     }
 
-    fn send(&mut self, round: u32, nodes: &[usize], request: Ask) {
+    fn send(&mut self, round: u32, nodes: &[usize], request: Command) {
         let sent = |node: &usize| Outgoing { node: *node as u8, round: round as u8, request };
         self.sent.extend(nodes.iter().map(sent));
     }
 
     pub fn stage(&self) -> Stage {
         match (self.is_released, self.token) {
-            (true, token) => Stage::Released { token, release_ok: self.attempt.verdict() },
+            (true, token) => Stage::Released { token, release_ok: self.attempt.release_result() },
             // The search can cancel an attempt at any time, so `Next::GiveUp` needs no step of its own.
             (false, None) => Stage::Acquiring {
                 is_ready: matches!(self.next(), Next::Hold(_) | Next::Raise(..)),
@@ -246,6 +247,6 @@ impl Guard {
     pub fn fingerprint(&self) -> String {
         let Self { name, adopt_token, round, token, is_released, has_extended, .. } = self;
         let own = (name, adopt_token, round, token, is_released, has_extended);
-        format!("{own:?} {:?} {:?} {}", self.unanswered, self.unchecked, self.attempt.known())
+        format!("{own:?} {:?} {:?} {}", self.unanswered, self.unchecked, self.attempt.state_text())
     }
 }

@@ -6,7 +6,7 @@ use std::{
     sync::{PoisonError, RwLock},
 };
 
-use redlatch::internals::model::{Ask, Name, Node, Reply, Seen};
+use redlatch::internals::model::{Command, Identity, KeyState, Node, Reply};
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -28,9 +28,9 @@ pub struct Memo {
 
 #[derive(Default)]
 struct NodeTable {
-    states: Vec<(Node, Seen)>,
+    states: Vec<(Node, KeyState)>,
     ids: HashMap<Node, StateId>,
-    transitions: HashMap<(StateId, Name, Ask), (StateId, Reply)>,
+    transitions: HashMap<(StateId, Identity, Command), (StateId, Reply)>,
 }
 
 #[derive(Default)]
@@ -85,7 +85,7 @@ impl Memo {
     }
 
     /// Executes a command on a node.
-    pub fn run(&self, node: StateId, name: Name, request: Ask) -> (StateId, Reply) {
+    pub fn run(&self, node: StateId, name: Identity, request: Command) -> (StateId, Reply) {
         if let Some(step) = read(&self.node_table).transitions.get(&(node, name, request)) {
             return *step;
         }
@@ -96,7 +96,7 @@ impl Memo {
         (next, reply)
     }
 
-    pub fn inspect(&self, node: StateId) -> Seen {
+    pub fn inspect(&self, node: StateId) -> KeyState {
         read(&self.node_table).states[node as usize].1
     }
 
@@ -106,7 +106,7 @@ impl Memo {
             return *id;
         }
         let id = nodes.states.len() as StateId;
-        nodes.states.push((node.clone(), node.look()));
+        nodes.states.push((node.clone(), node.inspect()));
         nodes.ids.insert(node, id);
         id
     }

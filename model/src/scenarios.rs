@@ -1,6 +1,6 @@
 //! The scenarios to search, and for each omitted rule a scenario that yields a counterexample.
 
-use redlatch::internals::model::{Count, Leave, Name};
+use redlatch::internals::model::{Counter, Identity, ReleaseMark};
 
 use crate::{
     memo::Memo,
@@ -11,18 +11,18 @@ use crate::{
 };
 
 /// A random owner, which is used for one attempt.
-const fn random_owner(owner: char, proposal: Count) -> Role {
-    Role::Acquirer { name: Name { owner, id: 0 }, proposal, after: None }
+const fn random_owner(owner: char, proposal: Counter) -> Role {
+    Role::Acquirer { name: Identity { owner, id: 0 }, proposal, after: None }
 }
 
 /// An attempt with a chosen owner token.
-const fn explicit_owner(id: u8, proposal: Count) -> Role {
-    Role::Acquirer { name: Name { owner: 'a', id }, proposal, after: None }
+const fn explicit_owner(id: u8, proposal: Counter) -> Role {
+    Role::Acquirer { name: Identity { owner: 'a', id }, proposal, after: None }
 }
 
 /// A retry by the same request, after the attempt of guard 0.
 const fn next_attempt(id: u8) -> Role {
-    Role::Acquirer { name: Name { owner: 'a', id }, proposal: 1, after: Some(0) }
+    Role::Acquirer { name: Identity { owner: 'a', id }, proposal: 1, after: Some(0) }
 }
 
 const JOINER: Role = Role::Joiner { owner: 'a' };
@@ -47,7 +47,7 @@ pub fn small() -> Vec<Scenario> {
         scenario("two attempts of one owner", &ATTEMPTS, &[0, 0, 1], NO_FAULTS),
         scenario("shared lock", &SHARED, &[0, 0, 1], NO_FAULTS),
         Scenario {
-            leaves: vec![Leave::Nothing, Leave::Kept],
+            leaves: vec![ReleaseMark::Nothing, ReleaseMark::Kept],
             ..scenario(
                 "lock handed over by ticket, or kept for min_hold",
                 &HANDOVER,
@@ -64,7 +64,7 @@ pub fn small() -> Vec<Scenario> {
 fn deleted_lock(title: &'static str, prefix: &'static [ScriptedStep]) -> Scenario {
     let (roles, leaves) = match prefix {
         [] => (&OWNERS[..1], Vec::new()),
-        _ => (&OWNERS[..], vec![Leave::Nothing]),
+        _ => (&OWNERS[..], vec![ReleaseMark::Nothing]),
     };
     Scenario { renewals: 2, leaves, prefix, ..scenario(title, roles, &[0; 3], DELETION) }
 }
@@ -106,7 +106,7 @@ pub fn quick() -> Vec<Scenario> {
             )
         },
         Scenario {
-            leaves: vec![Leave::Nothing, Leave::Done],
+            leaves: vec![ReleaseMark::Nothing, ReleaseMark::Done],
             ..scenario("two owners; work is marked as done", &OWNERS, &[0; 3], NO_FAULTS)
         },
         Scenario {
@@ -308,12 +308,12 @@ pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str)
         }
     };
     let (leaves, renewals) = match omitted {
-        AttemptId | RequestId | EmptyId => (vec![Leave::Nothing], 0),
-        KeptMark => (vec![Leave::Kept], 0),
-        EndedMark => (vec![Leave::Nothing], 2),
-        ExactToken | HealConfirmed | MovedCounter => (vec![Leave::Nothing], 1),
+        AttemptId | RequestId | EmptyId => (vec![ReleaseMark::Nothing], 0),
+        KeptMark => (vec![ReleaseMark::Kept], 0),
+        EndedMark => (vec![ReleaseMark::Nothing], 2),
+        ExactToken | HealConfirmed | MovedCounter => (vec![ReleaseMark::Nothing], 1),
         HealUngranted | UnknownGrant => (Vec::new(), 1),
-        LaterRound => (vec![Leave::Nothing], 2),
+        LaterRound => (vec![ReleaseMark::Nothing], 2),
         _ => (Vec::new(), 0),
     };
     let prefix = match omitted {
@@ -332,14 +332,14 @@ pub fn counterexample_scenario(omitted: OmittedRule) -> (Scenario, &'static str)
     (Scenario { leaves, renewals, omitted, prefix, memo, ..base }, property)
 }
 
-fn scenario(title: &'static str, roles: &[Role], counters: &[Count], faults: Faults) -> Scenario {
+fn scenario(title: &'static str, roles: &[Role], counters: &[Counter], faults: Faults) -> Scenario {
     Scenario {
         title,
         roles: roles.to_vec(),
         counters: counters.to_vec(),
         faults,
         renewals: 0,
-        leaves: vec![Leave::Nothing],
+        leaves: vec![ReleaseMark::Nothing],
         omitted: None,
         prefix: &[],
         memo: Memo::new(counters.len(), None),

@@ -1,6 +1,6 @@
 //! The rules that `--without` can omit, and how nodes and guards behave without them. Each omission is unsafe.
 
-use redlatch::internals::model::{Ask, Count, Leave, Name, Node, Reply};
+use redlatch::internals::model::{Command, Counter, Identity, Node, ReleaseMark, Reply};
 
 /// A rule that the model can omit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,61 +104,76 @@ impl OmittedRule {
 }
 
 /// Executes `request` on `node`, as it would behave without the `omitted` rule.
-pub fn run(omitted: Option<OmittedRule>, node: &mut Node, name: Name, request: Ask) -> Reply {
-    let seen = node.look();
+pub fn run(
+    omitted: Option<OmittedRule>,
+    node: &mut Node,
+    name: Identity,
+    request: Command,
+) -> Reply {
+    let stored = node.inspect();
     // Running a command under the current holder's name bypasses the node's ownership check.
-    let holder = seen.owner.map(|owner| Name { owner, id: seen.id });
+    let holder = stored.owner.map(|owner| Identity { owner, id: stored.id });
     let own = holder.filter(|holder| holder.owner == name.owner);
     match (omitted, request) {
-        (Some(OmittedRule::RaiseOwn), Ask::Raise(_)) => node.run(holder.unwrap_or(name), request),
-        (Some(OmittedRule::RaiseAttempt), Ask::Raise(_)) => node.run(own.unwrap_or(name), request),
-        (Some(OmittedRule::RaisePresent), Ask::Raise(token)) if holder.is_none() => {
+        (Some(OmittedRule::RaiseOwn), Command::Raise(_)) => {
+            node.run(holder.unwrap_or(name), request)
+        }
+        (Some(OmittedRule::RaiseAttempt), Command::Raise(_)) => {
+            node.run(own.unwrap_or(name), request)
+        }
+        (Some(OmittedRule::RaisePresent), Command::Raise(token)) if holder.is_none() => {
             set_counter(node, token);
-            Reply::Ours(token.max(seen.counter))
+            Reply::Ours(token.max(stored.counter))
         }
         (Some(OmittedRule::EmptyId), _) if name.id == 0 => node.run(own.unwrap_or(name), request),
-        (Some(OmittedRule::KeptMark), Ask::Release(Leave::Kept)) => {
-            let reply = node.run(name, Ask::Release(Leave::Nothing));
+        (Some(OmittedRule::KeptMark), Command::Release(ReleaseMark::Kept)) => {
+            let reply = node.run(name, Command::Release(ReleaseMark::Nothing));
             if reply == Reply::Deleted {
-                node.run(Name { id: 0, ..name }, Ask::Heal(seen.counter));
+                node.run(Identity { id: 0, ..name }, Command::Heal(stored.counter));
             }
             reply
         }
-        (Some(OmittedRule::EndedMark), Ask::Release(_)) => {
+        (Some(OmittedRule::EndedMark), Command::Release(_)) => {
             let reply = node.run(name, request);
-            let after = node.look();
+            let after = node.inspect();
             if after.owner.is_none() && !after.is_left && after.counter > 0 {
                 set_counter(node, after.counter);
             }
             reply
         }
-        (Some(OmittedRule::AdoptToken), Ask::Adopt(token)) => {
-            match node.run(name, Ask::Adopt(seen.counter)) {
+        (Some(OmittedRule::AdoptToken), Command::Adopt(token)) => {
+            match node.run(name, Command::Adopt(stored.counter)) {
                 Reply::Ours(_) => Reply::Ours(token),
                 reply => reply,
             }
         }
-        (Some(OmittedRule::AdoptAttempt), Ask::Adopt(_)) => node.run(own.unwrap_or(name), request),
+        (Some(OmittedRule::AdoptAttempt), Command::Adopt(_)) => {
+            node.run(own.unwrap_or(name), request)
+        }
         _ => node.run(name, request),
     }
 }
 
 /// The reply as a guard would interpret it without the `omitted` rule.
-pub fn map_reply(omitted: Option<OmittedRule>, request: Ask, reply: Reply) -> Reply {
+pub fn map_reply(omitted: Option<OmittedRule>, request: Command, reply: Reply) -> Reply {
     match (omitted, request, reply) {
-        (Some(OmittedRule::ExactRaise), Ask::Raise(token), Reply::Ours(_)) => Reply::Ours(token),
-        (Some(OmittedRule::ExactToken), Ask::Extend(token) | Ask::Mark(token), Reply::Ours(_)) => {
+        (Some(OmittedRule::ExactRaise), Command::Raise(token), Reply::Ours(_)) => {
             Reply::Ours(token)
         }
+        (
+            Some(OmittedRule::ExactToken),
+            Command::Extend(token) | Command::Mark(token),
+            Reply::Ours(_),
+        ) => Reply::Ours(token),
         _ => reply,
     }
 }
 
 /// Raises the counter of a node without a key and clears its attempt ID, by acquiring and releasing as another owner.
-pub fn set_counter(node: &mut Node, counter: Count) {
-    let other = Name { owner: 'z', id: 0 };
+pub fn set_counter(node: &mut Node, counter: Counter) {
+    let other = Identity { owner: 'z', id: 0 };
     if counter > 0 {
-        node.run(other, Ask::Heal(counter));
-        node.run(other, Ask::Release(Leave::Nothing));
+        node.run(other, Command::Heal(counter));
+        node.run(other, Command::Release(ReleaseMark::Nothing));
     }
 }

@@ -1,6 +1,6 @@
 //! The model's transition relation: the actions enabled in a state, and their effects.
 
-use redlatch::internals::model::{Ask, Leave, Name, Reply};
+use redlatch::internals::model::{Command, Identity, ReleaseMark, Reply};
 use stateright::{Model, Property};
 
 use crate::{
@@ -89,7 +89,7 @@ impl Model for Scenario {
             }
             Action::Heal(index) => self.apply(&mut next, index, Event::Heal),
             Action::Release(index, leave) => {
-                next.actors[index].marked_done = leave == Leave::Done;
+                next.actors[index].marked_done = leave == ReleaseMark::Done;
                 self.apply(&mut next, index, Event::Release(leave));
             }
             Action::Delete(nodes) => {
@@ -157,7 +157,7 @@ impl Scenario {
             }
             (Stage::Acquiring { is_ready }, _) => {
                 if !self.leaves.is_empty() {
-                    actions.push(Action::Release(index, Leave::Nothing));
+                    actions.push(Action::Release(index, ReleaseMark::Nothing));
                 }
                 if is_ready {
                     actions.push(Action::Decide(index));
@@ -196,17 +196,17 @@ impl Scenario {
     /// Whether inspecting `node` finds the lock that actor `index` is to share. The crate requires a majority; the
     /// model accepts a single node, which allows more behaviours.
     fn can_adopt(&self, world: &World, index: usize, node: usize) -> bool {
-        let (seen, owner) = (self.memo.inspect(world.nodes[node].node), self.owner(index));
+        let (stored, owner) = (self.memo.inspect(world.nodes[node].node), self.owner(index));
         let is_target = match self.roles[index] {
             Role::Adopter { source } => {
                 let token = world.actors[source].token();
                 token.is_some_and(|token| {
-                    seen.counter == token || self.omitted == Some(OmittedRule::AdoptToken)
+                    stored.counter == token || self.omitted == Some(OmittedRule::AdoptToken)
                 })
             }
-            _ => seen.id != 0 && (seen.is_held || self.omitted == Some(OmittedRule::HeldMark)),
+            _ => stored.id != 0 && (stored.is_held || self.omitted == Some(OmittedRule::HeldMark)),
         };
-        is_target && seen.owner == Some(owner)
+        is_target && stored.owner == Some(owner)
     }
 
     fn owner(&self, index: usize) -> char {
@@ -218,14 +218,14 @@ impl Scenario {
     }
 
     fn adopt(&self, world: &mut World, index: usize, node: usize) {
-        let seen = self.memo.inspect(world.nodes[node].node);
-        let name = Name { owner: self.owner(index), id: seen.id };
+        let stored = self.memo.inspect(world.nodes[node].node);
+        let name = Identity { owner: self.owner(index), id: stored.id };
         let (token, lock) = match self.roles[index] {
             Role::Adopter { source } => {
                 let source = &world.actors[source];
                 (source.token().unwrap_or_default(), source.lock)
             }
-            _ => (seen.counter, world.nodes[node].lock),
+            _ => (stored.counter, world.nodes[node].lock),
         };
         world.actors[index] = Actor { name: Some(name), lock, ..Actor::default() };
         self.apply(world, index, Event::Adopt(name, token));
@@ -262,9 +262,9 @@ impl Scenario {
         });
         // The held mark only matters to guards that join or adopt.
         let is_shared = self.is_shared();
-        world
-            .messages
-            .extend(sent.filter(|message| is_shared || !matches!(message.request, Ask::Mark(_))));
+        world.messages.extend(
+            sent.filter(|message| is_shared || !matches!(message.request, Command::Mark(_))),
+        );
     }
 
     fn deliver(&self, world: &mut World, response: Message) {
@@ -282,9 +282,9 @@ impl Scenario {
         match message.request {
             _ if message.is_duplicate => false,
             // The result of a release matters only if it marks the work as done.
-            Ask::Release(_) => actor.marked_done,
+            Command::Release(_) => actor.marked_done,
             // Renewals produce the same replies.
-            Ask::Mark(_) => false,
+            Command::Mark(_) => false,
             _ => !is_released,
         }
     }
@@ -297,10 +297,10 @@ impl Scenario {
         let (next_id, reply) = self.memo.run(slot.node, name, message.request);
         world.violation =
             self.find_violation(world, message, reply, next_id != slot.node).or(world.violation);
-        let (seen, has_deleted) = (self.memo.inspect(next_id), reply == Reply::Deleted);
+        let (stored, has_deleted) = (self.memo.inspect(next_id), reply == Reply::Deleted);
         let slot = &mut world.nodes[node];
         slot.node = next_id;
-        if seen.owner.is_none() && !seen.is_left {
+        if stored.owner.is_none() && !stored.is_left {
             (slot.lock, slot.is_ownerless) = (0, false);
         } else if slot.lock == 0 {
             slot.lock = actor.lock;
@@ -338,7 +338,7 @@ impl Scenario {
         let is_deleted_everywhere = self.faults.deletion
             && actor.deleted != 0
             && world.nodes.iter().all(|slot| slot.lock != actor.lock);
-        if is_deleted_everywhere && matches!(message.request, Ask::Heal(_)) && is_grant(reply) {
+        if is_deleted_everywhere && matches!(message.request, Command::Heal(_)) && is_grant(reply) {
             return Some(Violation::HealedAfterDeletion);
         }
         if slot.lock == 0 || !(is_grant(reply) || has_deleted) {
@@ -356,7 +356,7 @@ impl Scenario {
         let is_shared = others.any(|(_, other)| other.lock == slot.lock && is_active(other));
         if slot.lock != actor.lock {
             // An adopt on the wrong lock only produces a vote. `MAJORITY_GRANT` catches it if that vote is used.
-            let is_adopt = matches!(message.request, Ask::Adopt(_));
+            let is_adopt = matches!(message.request, Command::Adopt(_));
             return (is_shared && !is_adopt).then_some(Violation::ForeignWrite);
         }
         let held = |other: &Actor| matches!(other.stage, Stage::Held { is_valid: true, .. });
@@ -379,6 +379,6 @@ const fn is_grant(reply: Reply) -> bool {
     matches!(reply, Reply::Granted(_) | Reply::Ours(_))
 }
 
-const fn is_release(request: Ask) -> bool {
-    matches!(request, Ask::Release(_))
+const fn is_release(request: Command) -> bool {
+    matches!(request, Command::Release(_))
 }

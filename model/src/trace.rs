@@ -1,6 +1,6 @@
 //! Formats a counterexample as readable steps.
 
-use redlatch::internals::model::{Ask, Leave, Name, Reply};
+use redlatch::internals::model::{Command, Identity, ReleaseMark, Reply};
 
 use crate::{
     guard::Stage,
@@ -33,7 +33,7 @@ impl Scenario {
                     LETTERS[first], name.owner
                 )
             }
-            Role::Acquirer { name: Name { owner, id: 0 }, .. } => {
+            Role::Acquirer { name: Identity { owner, id: 0 }, .. } => {
                 format!("{letter} is the only attempt of random owner {owner}")
             }
             Role::Acquirer { name, .. } => {
@@ -129,24 +129,24 @@ fn describe_transition(old: Stage, new: Stage) -> String {
     }
 }
 
-fn describe_release(before: &World, index: usize, leave: Leave) -> &'static str {
+fn describe_release(before: &World, index: usize, leave: ReleaseMark) -> &'static str {
     match (before.actors[index].stage, leave) {
         (Stage::Acquiring { .. }, _) => "cancels its attempt",
-        (_, Leave::Nothing) => "releases the lock",
-        (_, Leave::Kept) => "releases the lock and marks the key as kept",
-        (_, Leave::Done) => "releases the lock and marks the key as done",
+        (_, ReleaseMark::Nothing) => "releases the lock",
+        (_, ReleaseMark::Kept) => "releases the lock and marks the key as kept",
+        (_, ReleaseMark::Done) => "releases the lock and marks the key as done",
     }
 }
 
-fn describe_request(request: Ask) -> String {
+fn describe_request(request: Command) -> String {
     match request {
-        Ask::Acquire(proposal) => format!("acquire (proposing {proposal})"),
-        Ask::Raise(token) => format!("raise to {token}"),
-        Ask::Mark(token) => format!("held mark for token {token}"),
-        Ask::Extend(token) => format!("renewal of token {token}"),
-        Ask::Heal(token) => format!("heal of token {token}"),
-        Ask::Adopt(token) => format!("adopt of token {token}"),
-        Ask::Release(_) => "release".to_owned(),
+        Command::Acquire(proposal) => format!("acquire (proposing {proposal})"),
+        Command::Raise(token) => format!("raise to {token}"),
+        Command::Mark(token) => format!("held mark for token {token}"),
+        Command::Extend(token) => format!("renewal of token {token}"),
+        Command::Heal(token) => format!("heal of token {token}"),
+        Command::Adopt(token) => format!("adopt of token {token}"),
+        Command::Release(_) => "release".to_owned(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The model's state: nodes, guards, and the unordered messages in flight between them.
 
-use redlatch::internals::model::{Ask, Count, Leave, Name, Reply};
+use redlatch::internals::model::{Command, Counter, Identity, ReleaseMark, Reply};
 
 use crate::{
     guard::Stage,
@@ -14,12 +14,12 @@ pub struct Scenario {
     pub title: &'static str,
     pub roles: Vec<Role>,
     /// The initial fencing counter of each node.
-    pub counters: Vec<Count>,
+    pub counters: Vec<Counter>,
     pub faults: Faults,
     /// The maximum number of renewals, across all guards.
     pub renewals: u8,
     /// The kinds of release that a guard may perform. If empty, guards never release or cancel.
-    pub leaves: Vec<Leave>,
+    pub leaves: Vec<ReleaseMark>,
     pub omitted: Option<OmittedRule>,
     /// The steps taken before the search begins.
     pub prefix: &'static [ScriptedStep],
@@ -45,7 +45,7 @@ pub struct Faults {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Acquires the lock. If `after` is set, waits until that guard has released.
-    Acquirer { name: Name, proposal: Count, after: Option<usize> },
+    Acquirer { name: Identity, proposal: Counter, after: Option<usize> },
     /// Joins any lock that `owner` holds.
     Joiner { owner: char },
     /// Adopts the lock of guard `source`, using a ticket with its owner and token.
@@ -79,7 +79,7 @@ pub struct NodeSlot {
 pub struct Actor {
     pub guard: StateId,
     pub stage: Stage,
-    pub name: Option<Name>,
+    pub name: Option<Identity>,
     /// The lock that the actor acquires or shares: the index of its acquirer, plus one.
     pub lock: u8,
     /// Bit set of the actors that had acquired a lock before this one started.
@@ -100,7 +100,7 @@ pub struct Message {
     pub actor: u8,
     pub node: u8,
     pub round: u8,
-    pub request: Ask,
+    pub request: Command,
     pub reply: Option<Reply>,
     /// A resent copy, whose reply is discarded.
     pub is_duplicate: bool,
@@ -135,7 +135,7 @@ pub enum Action {
     Decide(usize),
     Renew(usize),
     Heal(usize),
-    Release(usize, Leave),
+    Release(usize, ReleaseMark),
     /// An operator deletes the key from this bit set of nodes.
     Delete(u8),
     Expire(usize),
@@ -144,7 +144,7 @@ pub enum Action {
 
 impl Actor {
     /// The actor's fencing token, if it holds or held the lock.
-    pub const fn token(&self) -> Option<Count> {
+    pub const fn token(&self) -> Option<Counter> {
         match self.stage {
             Stage::Held { token, .. } => Some(token),
             Stage::Released { token, .. } => token,

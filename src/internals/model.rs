@@ -1,11 +1,10 @@
 //! A step-by-step interface to the locking logic, for the model checker in `model/`. Not part of the stable API.
 //!
-//! This module adds no logic: an [`Attempt`] wraps the crate's own claim (the local state of one attempt and of the
-//! lock that it becomes), and a [`Node`] wraps the keyspace of the in-memory node. Commands and replies are converted
-//! to small values that the checker can hash and compare. Times are omitted, because the model pauses tokio's clock.
+//! This module adds no logic: an [`Attempt`] wraps the crate's own claim, and a [`Node`] wraps the keyspace of the
+//! in-memory node. Commands and replies are converted to small values that the checker can hash and compare. Times are
+//! omitted, because the model pauses tokio's clock.
 //!
-//! A *round* sends one command to a set of nodes. A *vote* is one node's grant of the lock. Each node has a fencing
-//! *counter*, and "token" on its own means a fencing token.
+//! "Token" on its own means a fencing token.
 
 #![allow(
     clippy::exhaustive_enums,
@@ -13,16 +12,19 @@
     reason = "the model must match on every variant and field"
 )]
 
+mod deprecated;
+
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
+pub use self::deprecated::*;
 use crate::{
     claim::{
         Claim, ClaimState,
         command::{
-            Command, Conflict, ConnectionId, Identity, KeepMarked, KeyState, Outcome, Precedence,
-            ReleaseReply, Request, Response, TouchMode,
+            self, Conflict, ConnectionId, KeepMarked, Outcome, Precedence, ReleaseReply, Request,
+            Response, TouchMode,
         },
         fencing::TokenChoice,
         options::{ClaimOptions, Origin},
@@ -47,7 +49,7 @@ const TTL: Duration = Duration::from_secs(60);
 /// Identifies one acquisition of the lock by its owner token and attempt ID. The ID distinguishes acquisitions that use
 /// the same caller-supplied owner token, and is 0 for a generated token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Name {
+pub struct Identity {
     /// The owner token, which is a single letter in the model.
     pub owner: char,
     /// The attempt ID.
@@ -55,30 +57,30 @@ pub struct Name {
 }
 
 /// A fencing counter or token. The type is small, because the checker stores millions of these values.
-pub type Count = u16;
+pub type Counter = u16;
 
 /// A command to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Ask {
+pub enum Command {
     /// Acquire the lock, and propose this value as the fencing token.
-    Acquire(Count),
+    Acquire(Counter),
     /// Raise the counter to the value that another node reported to the attempt.
-    Raise(Count),
+    Raise(Counter),
     /// Record in the counter that the lock is held with this token, without extending the lock.
-    Mark(Count),
+    Mark(Counter),
     /// Extend the lock that is held with this token.
-    Extend(Count),
+    Extend(Counter),
     /// Like `Extend`, but recreate a missing key.
-    Heal(Count),
+    Heal(Counter),
     /// Take over a lock from another guard: extend it, but only if its counter equals this token.
-    Adopt(Count),
+    Adopt(Counter),
     /// Undo the attempt, or release the lock that it became.
-    Release(Leave),
+    Release(ReleaseMark),
 }
 
 /// What a release leaves under the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Leave {
+pub enum ReleaseMark {
     /// The key is deleted.
     Nothing,
     /// The key stays, marked as released, until `min_hold` has passed.
@@ -87,13 +89,13 @@ pub enum Leave {
     Done,
 }
 
-/// A node's reply. Each `Count` is the node's fencing counter.
+/// A node's reply. Each `Counter` is the node's fencing counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Reply {
     /// The key was free and now belongs to this attempt.
-    Granted(Count),
+    Granted(Counter),
     /// The key already belonged to this attempt.
-    Ours(Count),
+    Ours(Counter),
     /// The key belongs to another acquisition.
     Refused,
     /// The key does not exist.
@@ -103,23 +105,23 @@ pub enum Reply {
     /// The release deleted or marked the key.
     Deleted,
     /// The release found no key.
-    NothingLeft(Count),
+    NothingLeft(Counter),
     /// The release found the key of another acquisition.
-    NotOurs(Count),
+    NotOurs(Counter),
 }
 
 /// The stored state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct KeyState {
     /// The fencing counter.
-    pub counter: Count,
+    pub counter: Counter,
     /// The attempt ID stored with the counter.
     pub id: u8,
     /// Whether the counter records that this attempt holds the lock, with the counter's value as its token.
     pub is_held: bool,
     /// The owner token in the key, or `None` if the key is missing or has been released.
     pub owner: Option<char>,
-    /// Whether a release left the key behind, as [`Leave::Kept`] or [`Leave::Done`].
+    /// Whether a release left the key behind, as [`ReleaseMark::Kept`] or [`ReleaseMark::Done`].
     pub is_left: bool,
 }
 
@@ -129,9 +131,9 @@ pub enum Next {
     /// Wait for more replies.
     Wait,
     /// Hold the lock with this token.
-    Hold(Count),
+    Hold(Counter),
     /// Raise the counters of these nodes to this token.
-    Raise(Count, Vec<usize>),
+    Raise(Counter, Vec<usize>),
     /// The attempt has failed, so release the lock on the nodes that granted it.
     GiveUp,
 }
@@ -142,10 +144,11 @@ pub struct Node(Keyspace);
 
 impl Node {
     /// Executes a command.
-    pub fn run(&mut self, name: Name, ask: Ask) -> Reply {
-        match self.0.execute(lock_target(&owner(name), id(name)), ask.into(), Instant::now()).0 {
-            Response::Granted { token } => Reply::Granted(to_count(token)),
-            Response::AlreadyOwned { token, .. } => Reply::Ours(to_count(token)),
+    pub fn run(&mut self, name: Identity, command: Command) -> Reply {
+        match self.0.execute(lock_target(&owner(name), id(name)), command.into(), Instant::now()).0
+        {
+            Response::Granted { token } => Reply::Granted(to_counter(token)),
+            Response::AlreadyOwned { token, .. } => Reply::Ours(to_counter(token)),
             Response::Refused { .. } | Response::Inspected(_) | Response::LeftTurn => {
                 Reply::Refused
             }
@@ -153,30 +156,30 @@ impl Node {
             Response::ReleasedByOtherGuard => Reply::Ended,
             Response::Released(ReleaseReply::Deleted) => Reply::Deleted,
             Response::Released(ReleaseReply::Gone { counter }) => {
-                Reply::NothingLeft(to_count(counter))
+                Reply::NothingLeft(to_counter(counter))
             }
             Response::Released(ReleaseReply::NotOurs { counter }) => {
-                Reply::NotOurs(to_count(counter))
+                Reply::NotOurs(to_counter(counter))
             }
         }
     }
 
     /// Returns the node's state.
     #[must_use]
-    pub fn look(&self) -> Seen {
+    pub fn inspect(&self) -> KeyState {
         let mut keyspace = self.0.clone();
         let any_owner = OwnerToken::random();
         let target = lock_target(&any_owner, AttemptId::EMPTY);
         let Response::Inspected(key_state) =
-            keyspace.execute(target, Command::Inspect, Instant::now()).0
+            keyspace.execute(target, command::Command::Inspect, Instant::now()).0
         else {
-            return Seen { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
+            return KeyState { counter: 0, id: 0, is_held: false, owner: None, is_left: false };
         };
-        let KeyState { value, token, attempt_id: id, is_held, .. } = key_state;
+        let command::KeyState { value, token, attempt_id: id, is_held, .. } = key_state;
         let is_left = value.as_ref().is_some_and(|value| value.mark().is_some());
         let owner = value.filter(|_| !is_left).and_then(|value| value.as_str().chars().next());
         let id = u8::from_str_radix(&id.to_hex(), 16).unwrap_or_default();
-        Seen { counter: to_count(token), id, is_held, owner, is_left }
+        KeyState { counter: to_counter(token), id, is_held, owner, is_left }
     }
 
     /// Deletes the lock's key, as if it had expired early.
@@ -198,11 +201,12 @@ impl Attempt {
     /// Creates an attempt on `nodes` nodes. It acquires a new lock or, if `is_adopted`, takes over another guard's
     /// lock.
     #[must_use]
-    pub fn new(name: Name, nodes: usize, is_adopted: bool) -> Self {
+    pub fn new(name: Identity, nodes: usize, is_adopted: bool) -> Self {
         #[expect(clippy::expect_used, reason = "the name is a valid constant")]
         let key =
             Key::new("", LOCK_KEY.to_owned(), FencingConfig::default()).expect("the key is valid");
-        let identity = Identity { key: Arc::new(key), owner: owner(name), attempt_id: id(name) };
+        let identity =
+            command::Identity { key: Arc::new(key), owner: owner(name), attempt_id: id(name) };
         let origin = if is_adopted { Origin::Adopted } else { Origin::Acquired };
         let options = ClaimOptions::new(origin, None, None);
         let claim = Claim::new(0, identity, nodes, ClockDrift::default(), options);
@@ -210,16 +214,16 @@ impl Attempt {
         Self(claim)
     }
 
-    /// Starts a round that sends `ask` to `nodes`. Returns the round's number, and those nodes that may be sent `ask`.
-    pub fn ask(&self, nodes: &[usize], ask: Ask) -> (u32, Vec<usize>) {
+    /// Starts a round that sends `command` to `nodes`. Returns the round's number, and those nodes that may be sent `command`.
+    pub fn begin_round(&self, nodes: &[usize], command: Command) -> (u32, Vec<usize>) {
         let round = self.0.begin_round(nodes.iter().copied());
-        let may_send = |node: &usize| self.0.begin_send(*node, ask.into());
+        let may_send = |node: &usize| self.0.begin_send(*node, command.into());
         (round, nodes.iter().copied().filter(may_send).collect())
     }
 
     /// Records a node's reply. Call it at most once for each command sent.
-    pub fn hear(&self, node: usize, round: u32, ask: Ask, reply: Reply) {
-        let request = Request { command: ask.into(), round, sent_at: clock::now() };
+    pub fn record_reply(&self, node: usize, round: u32, command: Command, reply: Reply) {
+        let request = Request { command: command.into(), round, sent_at: clock::now() };
         let outcome = Outcome::Replied(reply.into());
         self.0.record_outcome(node, request, ConnectionId::default(), outcome).wake(&self.0);
     }
@@ -228,8 +232,8 @@ impl Attempt {
     #[must_use]
     pub fn next(&self) -> Next {
         match self.0.read(|state| state.choose_token()) {
-            TokenChoice::Agreed(token) => Next::Hold(to_count(token)),
-            TokenChoice::Raise { to, nodes } => Next::Raise(to_count(to), nodes),
+            TokenChoice::Agreed(token) => Next::Hold(to_counter(token)),
+            TokenChoice::Raise { to, nodes } => Next::Raise(to_counter(to), nodes),
             TokenChoice::Wait => Next::Wait,
             TokenChoice::Impossible => Next::GiveUp,
         }
@@ -243,7 +247,7 @@ impl Attempt {
 
     /// Changes the attempt into a held lock if a majority of the votes is still valid. Returns whether it did.
     #[must_use]
-    pub fn hold(&self, token: Count) -> bool {
+    pub fn hold(&self, token: Counter) -> bool {
         self.0.try_hold(token.into(), TTL)
     }
 
@@ -253,8 +257,8 @@ impl Attempt {
         self.0.status().validity().is_ok()
     }
 
-    /// Returns the nodes on which the key is missing and should be recreated with [`Ask::Heal`], given the replies to
-    /// the extends of `round`. Marks them as being healed.
+    /// Returns the nodes on which the key is missing and should be recreated with [`Command::Heal`], given the replies
+    /// to the extends of `round`. Marks them as being healed.
     #[must_use]
     pub fn to_heal_after(&self, round: u32) -> Vec<usize> {
         self.0.update(|state, now| state.take_nodes_to_heal(round, now)).to_vec()
@@ -270,60 +274,64 @@ impl Attempt {
     /// Starts the release, and requests that it leave `leave` under the key. Returns the release's round, nodes and
     /// command. The command may leave something other than what was requested.
     #[must_use]
-    pub fn release(&self, leave: Leave) -> (u32, Vec<usize>, Ask) {
+    pub fn release(&self, leave: ReleaseMark) -> (u32, Vec<usize>, Command) {
         match leave {
-            Leave::Nothing => {}
-            Leave::Kept => self.0.update_lease(|lease| lease.min_hold = TTL),
-            Leave::Done => self.0.update_lease(|lease| lease.done_for = Some(TTL)),
+            ReleaseMark::Nothing => {}
+            ReleaseMark::Kept => self.0.update_lease(|lease| lease.min_hold = TTL),
+            ReleaseMark::Done => self.0.update_lease(|lease| lease.done_for = Some(TTL)),
         }
         self.0.withdraw();
         let (round, nodes) = self.0.update(|state, _| state.begin_release_round());
         let leave = match self.0.release_command() {
-            Command::Release { keep_marked: Some(KeepMarked { mark: Mark::Kept, .. }), .. } => {
-                Leave::Kept
-            }
-            Command::Release { keep_marked: Some(KeepMarked { mark: Mark::Done, .. }), .. } => {
-                Leave::Done
-            }
-            _ => Leave::Nothing,
+            command::Command::Release {
+                keep_marked: Some(KeepMarked { mark: Mark::Kept, .. }),
+                ..
+            } => ReleaseMark::Kept,
+            command::Command::Release {
+                keep_marked: Some(KeepMarked { mark: Mark::Done, .. }),
+                ..
+            } => ReleaseMark::Done,
+            _ => ReleaseMark::Nothing,
         };
-        (round, nodes.into_iter().collect(), Ask::Release(leave))
+        (round, nodes.into_iter().collect(), Command::Release(leave))
     }
 
     /// Whether the lock was still ours when it was released, or `None` if that is undecided.
     #[must_use]
-    pub fn verdict(&self) -> Option<bool> {
+    pub fn release_result(&self) -> Option<bool> {
         self.0.read(ClaimState::release_result)
     }
 
     /// The complete state as text. Two attempts with equal text behave identically.
     #[must_use]
-    pub fn known(&self) -> String {
+    pub fn state_text(&self) -> String {
         self.0.read(|state| format!("{state:?}"))
     }
 }
 
-impl From<Ask> for Command {
-    fn from(ask: Ask) -> Self {
-        let touch = |ttl, token: Count, mode| Self::Touch { ttl, token: token.into(), mode };
+impl From<Command> for command::Command {
+    fn from(command: Command) -> Self {
+        let touch = |ttl, token: Counter, mode| Self::Touch { ttl, token: token.into(), mode };
         let keep = |mark| Self::Release {
             release_id: None,
             keep_marked: Some(KeepMarked { duration: TTL, mark }),
         };
-        match ask {
-            Ask::Acquire(proposal) => Self::Acquire {
+        match command {
+            Command::Acquire(proposal) => Self::Acquire {
                 ttl: TTL,
                 proposal: proposal.into(),
                 precedence: Precedence::Ignore,
             },
-            Ask::Raise(token) => touch(None, token, TouchMode::Raise),
-            Ask::Mark(token) => touch(None, token, TouchMode::Extend),
-            Ask::Extend(token) => touch(Some(TTL), token, TouchMode::Extend),
-            Ask::Heal(token) => touch(Some(TTL), token, TouchMode::Heal),
-            Ask::Adopt(token) => touch(Some(TTL), token, TouchMode::Adopt),
-            Ask::Release(Leave::Nothing) => Self::Release { release_id: None, keep_marked: None },
-            Ask::Release(Leave::Kept) => keep(Mark::Kept),
-            Ask::Release(Leave::Done) => keep(Mark::Done),
+            Command::Raise(token) => touch(None, token, TouchMode::Raise),
+            Command::Mark(token) => touch(None, token, TouchMode::Extend),
+            Command::Extend(token) => touch(Some(TTL), token, TouchMode::Extend),
+            Command::Heal(token) => touch(Some(TTL), token, TouchMode::Heal),
+            Command::Adopt(token) => touch(Some(TTL), token, TouchMode::Adopt),
+            Command::Release(ReleaseMark::Nothing) => {
+                Self::Release { release_id: None, keep_marked: None }
+            }
+            Command::Release(ReleaseMark::Kept) => keep(Mark::Kept),
+            Command::Release(ReleaseMark::Done) => keep(Mark::Done),
         }
     }
 }
@@ -352,15 +360,15 @@ impl From<Reply> for Response {
     }
 }
 
-fn to_count(count: u64) -> Count {
-    Count::try_from(count).unwrap_or(Count::MAX)
+fn to_counter(counter: u64) -> Counter {
+    Counter::try_from(counter).unwrap_or(Counter::MAX)
 }
 
-fn owner(name: Name) -> OwnerToken {
+fn owner(name: Identity) -> OwnerToken {
     OwnerToken::from_stored(name.owner.to_string().as_bytes())
 }
 
-fn id(name: Name) -> AttemptId {
+fn id(name: Identity) -> AttemptId {
     AttemptId::parse(&format!("{:x}", name.id)).unwrap_or(AttemptId::EMPTY)
 }
 
