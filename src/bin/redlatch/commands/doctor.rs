@@ -1,24 +1,14 @@
 //! `redlatch doctor`: reports problems in the servers' configuration, and the settings that must match on all hosts.
 
-use std::{
-    fmt::{self, Display, Write},
-    time::Duration,
-};
+use std::fmt::{self, Display, Write};
 
-use redlatch::{
-    Finding, LockManager, Node, Preflight, Severity, internals::config::redact_trailing,
-};
+use redlatch::{Finding, LockManager, Preflight, Severity};
 use serde::Serialize;
 
 use crate::{
     args::Options,
     exit,
-    output::{
-        self,
-        event::Event,
-        format::{exact_duration, millis, printable},
-        reporter::Reporter,
-    },
+    output::{self, event::Event, format::printable, reporter::Reporter, settings::SharedSettings},
 };
 
 /// Runs the preflight checks, and returns the exit code.
@@ -30,7 +20,9 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     let setting_findings =
         warnings.iter().map(|warning| FindingView::from_setting_warning(warning));
     let findings: Vec<_> = server_findings.chain(setting_findings).collect();
-    let settings = SharedSettings::from_options(options);
+    // `options` already includes the values from the environment and from `--nodes-file`.
+    let key_prefix = options.key_prefix.as_deref().unwrap_or_default();
+    let settings = SharedSettings::new(&options.nodes, key_prefix, options.restart_quarantine);
     // Not `print_report`, which prints nothing with `--quiet`.
     if options.json {
         for finding in findings {
@@ -136,63 +128,4 @@ fn format_findings(findings: &[FindingView<'_>]) -> String {
         }
     }
     text
-}
-
-/// The settings that must match on all hosts, shown for comparison. Values that may differ, such as passwords, are left
-/// out.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct SharedSettings {
-    nodes: Vec<String>,
-    key_prefix: String,
-    restart_quarantine_ms: Option<u64>,
-    /// Checksum of the other fields, independent of the order of the nodes.
-    checksum: String,
-}
-
-impl SharedSettings {
-    /// `options` must already include the values from the environment and from `--nodes-file`.
-    fn from_options(options: &Options) -> Self {
-        let nodes = options.nodes.iter().filter_map(|url| Node::open(url).ok());
-        let mut nodes: Vec<_> = nodes.map(|node| node.place().to_lowercase()).collect();
-        nodes.sort();
-        let key_prefix = options.key_prefix.clone().unwrap_or_default();
-        let restart_quarantine_ms = options.restart_quarantine.map(millis);
-        let canonical = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
-        let key_prefix = redact_trailing(&key_prefix);
-        Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&canonical) }
-    }
-}
-
-impl Display for SharedSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, key_prefix, restart_quarantine_ms, checksum } = self;
-        let quarantine = restart_quarantine_ms.map(Duration::from_millis).map(exact_duration);
-        let quarantine = quarantine.unwrap_or_else(|| "off".to_owned());
-        write!(
-            f,
-            "settings that must match on all hosts: checksum {checksum}\n    nodes: {}\n    key prefix: \"{}\"\n    \
-             restart quarantine: {quarantine}",
-            printable(&nodes.join(", ")),
-            printable(key_prefix)
-        )
-    }
-}
-
-/// 32-bit FNV-1a, which is short and, unlike `DefaultHasher`, stable across versions.
-fn checksum(text: &str) -> String {
-    let hash = text
-        .bytes()
-        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    format!("{hash:08x}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn checksum_matches_fnv1a_test_vectors() {
-        assert_eq!(checksum(""), "811c9dc5");
-        assert_eq!(checksum("foobar"), "bf9cf968");
-    }
 }

@@ -2,7 +2,7 @@
 
 mod acquire;
 mod break_lock;
-pub(crate) mod doctor;
+mod doctor;
 mod generate;
 mod inspect;
 mod lead;

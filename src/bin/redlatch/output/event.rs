@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::{
     format::{printable, short_duration},
     holder::HolderInfo,
+    settings::SharedSettings,
 };
-use crate::commands::doctor::SharedSettings;
 
 /// Why a reader does not get a lock that only readers hold, according to the lock's `status`.
 pub(crate) fn reader_refusal(status: &LockStatus) -> &'static str {

@@ -7,6 +7,7 @@ pub(crate) mod library_log;
 pub(crate) mod progress;
 pub(crate) mod readers;
 pub(crate) mod reporter;
+pub(crate) mod settings;
 
 use std::{
     fmt::Display,
