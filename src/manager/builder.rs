@@ -301,6 +301,7 @@ impl LockManagerBuilder {
             self.settings.ttl = self.settings.ttl.min(max_ttl);
         }
         let nodes: Vec<Node> = self.nodes.into_iter().collect::<Result<_>>()?;
+        nodes.iter().for_each(Node::warn_if_password_is_missing);
         check_nodes(&nodes)?;
         self.settings.check()?;
         Self::build_from(nodes, self.settings)

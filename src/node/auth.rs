@@ -72,7 +72,8 @@ impl Node {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let provider = CredentialsProvider::new(provider);
-        self.update_auth("credentials", |auth| auth.provider = Some(provider))
+        let node = Self { lacks_password: false, ..self };
+        node.update_auth("credentials", |auth| auth.provider = Some(provider))
     }
 
     /// Trusts only the CA certificates in this PEM text, instead of the system's certificates. This applies to every

@@ -46,6 +46,8 @@ pub struct Node {
     notice_connector: Option<Connector>,
     /// The error of an invalid `with_*` call, returned when a manager is built.
     config_error: Option<Arc<str>>,
+    /// Whether the URL has a user but no password, and no credentials provider has been added.
+    lacks_password: bool,
 }
 
 #[derive(Clone)]
@@ -79,7 +81,8 @@ impl Node {
     /// [`Error::Config`] if the URL is invalid, or needs a feature that is not enabled. The
     /// message explains how to fix it, and never contains credentials.
     pub fn open(url: impl AsRef<str>) -> Result<Self> {
-        Ok(Self::from_connector(Connector::from_url(url.as_ref())?))
+        let (connector, lacks_password) = Connector::from_node_url(url.as_ref())?;
+        Ok(Self { lacks_password, ..Self::from_connector(connector) })
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of some servers of a Redis Cluster. Pass several URLs:
@@ -106,11 +109,11 @@ impl Node {
     /// [`Error::Config`] if there is no URL, if one is invalid, if they contradict one another,
     /// or if the feature `cluster` is not enabled.
     pub fn cluster<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Self> {
-        let servers = url::parse_servers(urls)?;
+        let (servers, lacks_password) = url::parse_seed_servers(urls)?;
         if servers.is_empty() {
             return Err(Error::config("a cluster needs the URL of at least one of its servers"));
         }
-        Ok(Self::from_connector(Connector::cluster(servers)?))
+        Ok(Self { lacks_password, ..Self::from_connector(Connector::cluster(servers)?) })
     }
 
     /// Creates a node from the `redis://` or `rediss://` URLs of Sentinels, and the name of the master that they
@@ -161,6 +164,7 @@ impl Node {
             kind: Kind::Memory(Arc::new(store)),
             notice_connector: None,
             config_error: None,
+            lacks_password: false,
         }
     }
 
@@ -245,6 +249,7 @@ impl Node {
             kind: Kind::Redis(connector),
             notice_connector: None,
             config_error: None,
+            lacks_password: false,
         }
     }
 
@@ -276,6 +281,13 @@ impl Node {
             return Ok(());
         }
         Err(Error::config(format!("node {}: {}", self.name, tls_provider::NO_PROVIDER)))
+    }
+
+    /// Logs a warning if the URL's user has no effect. That is only known once the node is part of a manager.
+    pub(crate) fn warn_if_password_is_missing(&self) {
+        if self.lacks_password {
+            url::warn_about_missing_password(&self.name);
+        }
     }
 
     /// Creates the error for a reply that does not fit the request.

@@ -469,7 +469,18 @@ fn is_tls(info: &ConnectionInfo) -> bool {
 impl Connector {
     /// Creates a connector from a URL. Errors never include the URL, which may contain a password.
     pub(crate) fn from_url(url: &str) -> Result<Self> {
-        match url::parse(url)? {
+        Self::from_target(url::parse(url)?)
+    }
+
+    /// Like [`from_url`](Self::from_url), but returns whether the URL has a user and no password, instead of logging
+    /// that.
+    pub(crate) fn from_node_url(url: &str) -> Result<(Self, bool)> {
+        let (target, lacks_password) = url::parse_node(url)?;
+        Ok((Self::from_target(target)?, lacks_password))
+    }
+
+    fn from_target(target: Target) -> Result<Self> {
+        match target {
             Target::Standalone(info) => Self::standalone(with_tcp_settings(info)),
             Target::Cluster(servers) => Self::cluster(servers),
             Target::Sentinel { sentinels, master_name, settings } => {

@@ -39,7 +39,10 @@ impl Node {
         let store = Arc::new(Store::new());
         let name = store.name.clone();
         let kind = Kind::Memory(store.clone());
-        (Self { name, kind, notice_connector: None, config_error: None }, Faults { store })
+        (
+            Self { name, kind, notice_connector: None, config_error: None, lacks_password: false },
+            Faults { store },
+        )
     }
 }
 

@@ -78,24 +78,42 @@ pub(super) enum Target {
 
 /// Parses a URL, and logs a warning for each part that has no effect.
 pub(super) fn parse(url: &str) -> Result<Target> {
+    let (target, lacks_password) = parse_node(url)?;
+    if lacks_password {
+        warn_about_missing_password(&target.name());
+    }
+    Ok(target)
+}
+
+/// Like [`parse`], for a URL to which a credentials provider may be added later. Returns whether it has a user but no
+/// password, instead of logging that.
+pub(super) fn parse_node(url: &str) -> Result<(Target, bool)> {
     let url = url.trim();
     let (target, ignored) = parse_target(url).map_err(|error| {
         let is_quoted = url.starts_with(QUOTES) || url.ends_with(QUOTES);
         let error = if is_quoted { UrlError::new(QUOTED_URL) } else { error };
         error.into_error(url)
     })?;
+    let mut lacks_password = false;
     for part in ignored {
-        tracing::warn!(
-            target: targets::NODE,
-            node = %target.name(),
-            %part,
-            "a part of the URL has no effect"
-        );
+        if part == USER_WITHOUT_PASSWORD {
+            lacks_password = true;
+        } else {
+            warn_about_part(&target.name(), &part);
+        }
     }
-    Ok(target)
+    Ok((target, lacks_password))
 }
 
-/// Describes a URL's user that has no password. It does have an effect if a credentials provider is added later.
+/// Logs that the URL of `node` has a user but no password.
+pub(crate) fn warn_about_missing_password(node: &str) {
+    warn_about_part(node, USER_WITHOUT_PASSWORD);
+}
+
+fn warn_about_part(node: &str, part: &str) {
+    tracing::warn!(target: targets::NODE, %node, %part, "a part of the URL has no effect");
+}
+
 pub(crate) const USER_WITHOUT_PASSWORD: &str =
     "username without a password (for a password alone, write `redis://:PASSWORD@host`)";
 
@@ -115,14 +133,28 @@ impl Target {
 }
 
 /// Parses the URLs of a deployment's servers. Each must name a single TCP server.
-pub(crate) fn parse_servers<U: AsRef<str>>(
+fn parse_servers<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Vec<ConnectionInfo>> {
+    urls.into_iter().map(|url| tcp_server(parse(url.as_ref())?, url.as_ref())).collect()
+}
+
+/// Like [`parse_servers`], but treats a user without a password as [`parse_node`] does.
+pub(crate) fn parse_seed_servers<U: AsRef<str>>(
     urls: impl IntoIterator<Item = U>,
-) -> Result<Vec<ConnectionInfo>> {
-    let parse_one = |url: U| match parse(url.as_ref())? {
+) -> Result<(Vec<ConnectionInfo>, bool)> {
+    let (mut servers, mut any_lacks_password) = (Vec::new(), false);
+    for url in urls {
+        let (target, lacks_password) = parse_node(url.as_ref())?;
+        servers.push(tcp_server(target, url.as_ref())?);
+        any_lacks_password |= lacks_password;
+    }
+    Ok((servers, any_lacks_password))
+}
+
+fn tcp_server(target: Target, url: &str) -> Result<ConnectionInfo> {
+    match target {
         Target::Standalone(info) if !matches!(info.addr(), ConnectionAddr::Unix(_)) => Ok(info),
-        _ => Err(UrlError::new(NOT_SINGLE_SERVER).into_error(url.as_ref().trim())),
-    };
-    urls.into_iter().map(parse_one).collect()
+        _ => Err(UrlError::new(NOT_SINGLE_SERVER).into_error(url.trim())),
+    }
 }
 
 /// Parses the URLs of Sentinels. There must be at least one, and none may select a database.

@@ -192,3 +192,16 @@ async fn assert_locks_as(user: &str, fixture: &Fixture, nodes: impl Iterator<Ite
         assert!(clients.contains(&format!("user={user}")), "{clients}");
     }
 }
+
+#[tokio::test]
+async fn user_without_password_is_reported_at_build_unless_node_has_provider() {
+    let server = Server::start();
+    let trace = Trace::start();
+    let warnings = || trace.text().matches("username without a password").count();
+    let node = Node::open(format!("redis://ann@{}", server.name())).unwrap();
+    let provider = || async { Ok::<_, io::Error>(Credentials::new("ann", "secret")) };
+    LockManager::single(node.clone().with_credentials(provider)).build().unwrap();
+    assert_eq!(warnings(), 0);
+    LockManager::single(node).build().unwrap();
+    assert_eq!(warnings(), 1);
+}

@@ -41,8 +41,7 @@ pub(crate) fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
 
 /// Runs a subcommand that needs the servers. A single-threaded runtime is enough, because nothing here blocks it.
 fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
-    let has_password_command = matches!(cli.options.access.read_password_command(), Ok(Some(_)));
-    let _forwarding = library_log::forward_to(reporter, has_password_command);
+    let _forwarding = library_log::forward_to(reporter);
     let _installed = rustls::crypto::ring::default_provider().install_default();
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {

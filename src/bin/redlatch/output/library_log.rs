@@ -4,7 +4,7 @@
 
 use std::fmt::Debug;
 
-use redlatch::internals::{NODE_TARGET, USER_WITHOUT_PASSWORD};
+use redlatch::internals::NODE_TARGET;
 use tracing::{
     Level, Metadata, Subscriber,
     field::{Field, Visit},
@@ -17,14 +17,12 @@ use super::{event::Event, format::printable, reporter::Reporter};
 
 /// Forwards the events of this thread, which runs all of the library's tasks, until the guard is dropped. A global
 /// subscriber would never drop its reporter, and so would keep the writer thread from finishing.
-pub(crate) fn forward_to(reporter: &Reporter, has_password_command: bool) -> DefaultGuard {
-    set_default(Forwarder { reporter: reporter.clone(), has_password_command })
+pub(crate) fn forward_to(reporter: &Reporter) -> DefaultGuard {
+    set_default(Forwarder { reporter: reporter.clone() })
 }
 
 struct Forwarder {
     reporter: Reporter,
-    /// If so, a URL may name just the user.
-    has_password_command: bool,
 }
 
 impl Subscriber for Forwarder {
@@ -41,7 +39,6 @@ impl Subscriber for Forwarder {
         event.record(&mut fields);
         let Fields { node, message, url_part, cause } = fields;
         match (url_part, cause) {
-            (Some(part), _) if part == USER_WITHOUT_PASSWORD && self.has_password_command => {}
             (Some(part), _) => {
                 self.reporter.warn_about_setting(format!("{node}: {message}: {part}"));
             }
