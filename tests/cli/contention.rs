@@ -1,5 +1,8 @@
 //! `redlatch run` on a lock that is already held: waiting, not waiting, minimum hold time and permits.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
 use serde_json::Value;
 
 use crate::process::{Running, redlatch, run, run_on};
@@ -46,7 +49,7 @@ async fn waiter_reports_holder_and_acquires_after_release() {
     let mut waiter = Running::start(&mut redlatch(&servers, &["run", "k", "--", "echo", "ran"]));
     let waiting = waiter.wait_for_stderr("waiting for k").await;
     assert!(waiting.contains(&format!("-{} since ", holder.pid())), "{waiting}");
-    std::fs::write(workdir.path("stop"), "").unwrap();
+    fs::write(workdir.path("stop"), "").unwrap();
     holder.finish().await.assert_code(0).assert_silent();
     waiter
         .finish()
@@ -110,8 +113,13 @@ async fn min_hold_blocks_second_run_of_short_command() {
 #[tokio::test]
 async fn min_hold_does_not_apply_when_command_cannot_start() {
     let servers = Server::start_many(3);
-    let args = ["run", "--no-wait", "--min-hold", "60s", "k", "--", "/nowhere/to/be/found"];
-    run_on(&servers, &args).await.assert_code(127);
+    // A missing program is reported before the lock is acquired, but a missing interpreter only afterwards.
+    let workdir = WorkDir::new();
+    let script = workdir.path("script");
+    fs::write(&script, "#!/nowhere/to/be/found\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let args = ["-v", "run", "--no-wait", "--min-hold", "60s", "k", "--", script.to_str().unwrap()];
+    run_on(&servers, &args).await.assert_code(127).assert_stderr("acquired k");
     let kept = servers.iter().filter(|server| server.get("k").is_some()).count();
     assert!(kept <= 1, "a majority is free again");
 }
@@ -162,9 +170,9 @@ async fn permits_limit_concurrent_commands() {
     let third = ["run", "--permits", "2", "k", "--", "echo", "ran"];
     let mut waiter = Running::start(&mut redlatch(&servers, &third));
     assert!(waiter.wait_for_stderr("waiting for k#").await.contains(", held by "));
-    std::fs::write(workdirs[1].path("stop"), "").unwrap();
+    fs::write(workdirs[1].path("stop"), "").unwrap();
     waiter.finish().await.assert_code(0).assert_stdout("ran\n");
-    std::fs::write(workdirs[0].path("stop"), "").unwrap();
+    fs::write(workdirs[0].path("stop"), "").unwrap();
     for holder in holders {
         holder.finish().await.assert_code(0);
     }

@@ -92,13 +92,20 @@ async fn cancelled_acquire_or_extend_keeps_existing_lock(fixture: Fixture) {
     set_counters_ahead(&fixture);
     let manager = fixture.manager();
     let guard = manager.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
-    for polls in 0..8 {
-        drop(poll_times(polls, manager.lock("k").owner(owner()).acquire_or_extend()).await);
+    fixture.wait_until_set("k").await;
+    // Cancel the call after one more poll each time, until it completes.
+    for polls in 0.. {
+        let request = manager.lock("k").owner(owner()).acquire_or_extend();
+        let outcome = poll_times(polls, request).await;
+        // A release that the cancellation started would reach the nodes before these commands do.
+        manager.lock("other").await.unwrap().release().await.unwrap();
+        let extended = guard.try_extend(secs(600)).await;
+        assert!(extended.is_ok(), "after {polls} polls: {extended:?}");
+        if let Some(joined) = outcome {
+            assert_eq!(joined.unwrap().fencing_token(), guard.fencing_token());
+            break;
+        }
     }
-    manager.lock("other").await.unwrap().release().await.unwrap();
-    // The last call may have returned a guard, in which case dropping it released the shared lock.
-    let status = fixture.manager().inspect("k").await.unwrap();
-    assert!(status.is_held() || guard.try_extend(secs(600)).await.is_err());
 }
 
 #[tokio::test]
