@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redlatch::internals::readers::release;
+use redlatch::internals::parsers::release;
 
 fuzz_target!(|payload: &[u8]| {
     let Some((token, database)) = release(payload) else { return };

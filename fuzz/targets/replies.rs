@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redlatch::internals::readers::reply_length;
+use redlatch::internals::parsers::reply_length;
 
 fuzz_target!(|received: &[u8]| {
     let Some(length) = reply_length(received) else { return };

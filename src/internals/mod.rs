@@ -3,12 +3,15 @@
 #[cfg(feature = "model")]
 pub mod model;
 #[cfg(feature = "model")]
-pub mod readers;
+pub mod parsers;
 
 use std::time::Duration;
 
 use crate::{Error, engine::outage::QuorumHealth};
 
+// Earlier versions exported the parsers under this name.
+#[cfg(feature = "model")]
+pub use self::parsers as readers;
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
 

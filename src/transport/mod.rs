@@ -90,7 +90,7 @@ pub(crate) type FailoverWatch = BoxFuture<'static, ()>;
 
 /// How the servers of a deployment work together.
 #[allow(dead_code, reason = "which variants are used depends on the features")]
-enum Topology {
+enum DeploymentKind {
     Standalone,
     Cluster,
     Sentinel,
@@ -153,19 +153,19 @@ impl Connector {
         changed.unwrap_or(self)
     }
 
-    const fn topology(&self) -> Topology {
+    const fn deployment_kind(&self) -> DeploymentKind {
         match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => Topology::Cluster,
+            Self::Cluster(_) => DeploymentKind::Cluster,
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
-            Self::ClusterPool(_) => Topology::Cluster,
+            Self::ClusterPool(_) => DeploymentKind::Cluster,
             #[cfg(feature = "sentinel")]
-            Self::Sentinel(_) => Topology::Sentinel,
+            Self::Sentinel(_) => DeploymentKind::Sentinel,
             #[cfg(all(feature = "sentinel", feature = "deadpool"))]
-            Self::SentinelPool(_) => Topology::Sentinel,
+            Self::SentinelPool(_) => DeploymentKind::Sentinel,
             #[cfg(test)]
-            Self::SimulatedCluster(_) => Topology::Cluster,
-            _ => Topology::Standalone,
+            Self::SimulatedCluster(_) => DeploymentKind::Cluster,
+            _ => DeploymentKind::Standalone,
         }
     }
 
@@ -208,12 +208,12 @@ impl Connector {
 
     /// Whether the deployment is a Redis Cluster, which spreads keys over its servers by hash slot.
     pub(crate) const fn is_cluster(&self) -> bool {
-        matches!(self.topology(), Topology::Cluster)
+        matches!(self.deployment_kind(), DeploymentKind::Cluster)
     }
 
     /// Whether the deployment replaces a failed master with a replica.
     pub(crate) const fn has_failover(&self) -> bool {
-        !matches!(self.topology(), Topology::Standalone)
+        !matches!(self.deployment_kind(), DeploymentKind::Standalone)
     }
 
     /// An identifier for a Cluster or Sentinel pool, or `None` for any other connector. Such a pool does not expose its

@@ -17,7 +17,7 @@ async fn next_waiter_skips_attempt_after_head_takes_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn winner_from_behind_head_is_recorded_as_local_holder() {
+async fn winner_that_became_head_during_attempt_is_recorded_as_local_holder() {
     let fixture = Fixture::new(1);
     let head = fixture.enqueue();
     fixture.faults[0].delay(SECOND / 100);
