@@ -1,9 +1,8 @@
 //! Derives the sequence of leader changes from polls and resignation notices, for an *observer*: a client that follows
 //! the election without campaigning. Does no I/O.
 //!
-//! A *poll* reads the election's lock from all nodes. A leader's *votes* are the copies of its key on the nodes, and
-//! its *term* is its fencing token. A *resignation notice* is the pub/sub message that is sent when a leader releases
-//! the lock. A *vacancy* is a period without a leader.
+//! A leader's *votes* are the copies of its key on the nodes. A *resignation notice* is the pub/sub message that is
+//! sent when a leader releases the lock. A *vacancy* is a period without a leader.
 //!
 //! A poll is not an atomic snapshot, because each node replies at a different moment. So the tracker reports a change
 //! immediately only if the poll proves it, and otherwise waits for another poll: see [`PollOutcome`].

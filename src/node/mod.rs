@@ -1,5 +1,5 @@
 //! Nodes: the independent Redis deployments, or in-memory stores, that vote on locks. A lock is held once a majority of
-//! the nodes have granted it. A *release notice* is a pub/sub message that wakes waiters when a lock is released.
+//! the nodes have granted it.
 //!
 //! [`Node`] only describes where to connect. Each manager creates its own [`client::NodeClient`] from it.
 

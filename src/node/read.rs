@@ -1,8 +1,5 @@
 //! Read-only queries that the lock scripts cannot serve: searching for locks with `SCAN`, reading values and TTLs in
 //! batches, reading a turn, and counting the subscribers of release channels.
-//!
-//! The value of a lock's key is its *owner token*. If the key stays in place after its release, the value is prefixed
-//! with a *mark* that gives the reason.
 
 use std::{
     collections::BTreeSet,

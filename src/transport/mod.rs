@@ -2,7 +2,7 @@
 //! Sentinel master. [`Connector`] is the entry point.
 //!
 //! A *node* is one such deployment, and the *node timeout* limits each request to it. A *command connection* carries
-//! lock commands. A separate pub/sub connection receives *notices*, the messages that announce releases.
+//! lock commands. A separate pub/sub connection receives notices.
 
 pub(crate) mod auth;
 #[cfg(feature = "tls-rustls")]

@@ -1,6 +1,6 @@
 //! A lock's key, the names of its fencing counter and release channel, and the counter's retention.
 //!
-//! *Fence* is short for the fencing counter. Its *retention* is how long it outlives the last use of its lock.
+//! The counter's *retention* is how long it outlives the last use of its lock.
 
 use std::{sync::Arc, time::Duration};
 

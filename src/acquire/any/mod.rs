@@ -1,7 +1,6 @@
 //! Acquires whichever lock of a group is free, for `lock_any` and semaphores.
 //!
-//! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. To the
-//! acquire loop, one search of the group is one *attempt*, even if the search tries several locks.
+//! To the acquire loop, one search of the group is one *attempt*, even if the search tries several locks.
 
 mod scan;
 mod search;

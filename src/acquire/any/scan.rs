@@ -1,7 +1,4 @@
 //! Reads the state of many locks at once, without acquiring any.
-//!
-//! A *slot* is one lock of a `lock_any` or semaphore group, identified by its index. It is unrelated to Redis Cluster
-//! hash slots.
 
 use std::sync::Arc;
 

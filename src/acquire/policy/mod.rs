@@ -1,12 +1,12 @@
-//! The decisions of a *waiter* (an acquire request that waits for its lock), as a state machine without I/O: which
-//! nodes the next attempt goes to, how long to sleep after a failure, and when to give up. The caller passes in the
-//! time, the random numbers and the state of the connections.
+//! The decisions of a waiter, as a state machine without I/O: which nodes the next attempt goes to, how long to sleep
+//! after a failure, and when to give up. The caller passes in the time, the random numbers and the state of the
+//! connections.
 //!
-//! A *vote* is one node's grant of the lock. The votes are *split* if several clients each have some, but none has a
-//! majority. A *full round* sends the attempt to all nodes, whereas a *probe* tries one node first and stops if that
-//! node refuses. The *blocker* is the existing lock because of which an attempt was refused.
+//! The votes are *split* if several clients each have some, but none has a majority. A *full round* sends the attempt
+//! to all nodes, whereas a *probe* tries one node first and stops if that node refuses. The *blocker* is the existing
+//! lock because of which an attempt was refused.
 //!
-//! The release of a held lock is published as a *notice*, so a subscribed waiter can sleep for a long time. When a
+//! The release of a held lock is published as a notice, so a subscribed waiter can sleep for a long time. When a
 //! *failed* attempt releases its votes, no notice is published, because waiters would then wake each other forever. So
 //! if the blocker may be only another client's attempt, the waiter retries soon, with a growing back-off.
 //! [`Contention`] tracks this:

@@ -1,7 +1,7 @@
 //! [`LeaderWatch`]: polls an election's lock and receives its release notices, to report changes of leader.
 //!
-//! A *poll* here is a read of the lock from all nodes, not a `Future::poll`. A *release notice* is the pub/sub message
-//! that is sent when the lock is released. It carries the leader's *term*, which is its fencing token.
+//! A *poll* here is a read of the lock from all nodes, not a `Future::poll`. A release notice carries the leader's
+//! term.
 
 use std::{fmt, sync::Arc, time::Duration};
 

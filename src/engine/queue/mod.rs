@@ -5,10 +5,8 @@
 //! A [`QueueGuard`] is one waiter's entry. A [`Signal`] wakes the head to try again. Signals are counted rather than
 //! delivered, so the head also detects those that arrive while it is busy with an attempt.
 //!
-//! A *group* is the set of keys of a `lock_any` request or a semaphore, and a *slot* is one lock of a group (unrelated
-//! to Redis Cluster hash slots). A *notice* is the pub/sub message that announces a release. An *observer* watches a
-//! key for releases without trying to acquire it. A *round* is one command sent to a set of nodes, and an *outage*
-//! lasts while rounds fail to reach a majority of the nodes.
+//! A *group* is the set of keys of a `lock_any` request or a semaphore. An *observer* watches a key for releases
+//! without trying to acquire it.
 
 mod map;
 pub(crate) mod observers;

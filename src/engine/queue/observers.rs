@@ -1,7 +1,6 @@
 //! Observers receive the release notices of a key without entering its wait queue. Election watches use them.
 //!
-//! A *notice* is the pub/sub message that announces a release. It carries a *release ID*: the lock's fencing token, or
-//! a hash if the lock is unfenced.
+//! A notice carries a *release ID*: the lock's fencing token, or a hash for an unfenced lock or a reader.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,7 @@
 //! The cached state of a group of locks, shared by the `lock_any` or semaphore waiters in one queue.
 //!
 //! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
-//! reads the state of many of the locks from the nodes. A *notice* is the pub/sub message that announces a release.
+//! reads the state of many of the locks from the nodes.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,5 +1,4 @@
-//! The in-memory node. It reproduces the lock scripts, `SCAN` patterns and *release notices* (the pub/sub messages that
-//! wake waiters when a lock is released) without a server.
+//! The in-memory node. It reproduces the lock scripts, `SCAN` patterns and release notices without a server.
 
 pub(super) mod client;
 #[cfg(feature = "test-util")]

@@ -1,8 +1,6 @@
 //! Searches a group of locks for a free one and acquires it, for `lock_any` and semaphores.
 //!
-//! A *slot* is one lock of the group, identified by its index; it is unrelated to Redis Cluster hash slots. A *scan*
-//! reads the state of many locks without acquiring any. This manager's requests for the group (the *waiters*) form a
-//! queue, and normally only its head searches.
+//! The group's waiters form a queue, and normally only its head searches.
 //!
 //! A search takes part in the order of waiters key by key. An attempt on a lock that has just changed hands requests
 //! the turn there, like any other attempt of its age. If no lock is free, the search also makes such attempts on a few

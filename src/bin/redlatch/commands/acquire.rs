@@ -1,7 +1,4 @@
 //! Acquires the lock for `redlatch run`.
-//!
-//! After a successful `run --once`, the lock's key keeps a *done mark* for a while, so that the command is not
-//! repeated.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},

@@ -1,7 +1,6 @@
-//! `redlatch lead`: runs a command (the *job*) on one host at a time.
+//! `redlatch lead`: runs a job on one host at a time.
 //!
-//! To *campaign* is to wait for the election's lock, and a *term* is one period of holding it. After losing the lock,
-//! `lead` terminates the job and campaigns again.
+//! After losing the lock, `lead` terminates the job and campaigns again.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 

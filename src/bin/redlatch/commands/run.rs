@@ -1,6 +1,4 @@
-//! `redlatch run`: runs a command (the *job*) under a lock.
-//!
-//! After a successful `run --once`, the lock's key keeps a *done mark* for a while, so that the job is not repeated.
+//! `redlatch run`: runs a job under a lock.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Describes a lock's holder in the same way for all subcommands, and builds this process's own holder name.
 //!
-//! A *holder name* is a label for people, such as `db1-4711`. A *done mark* is what a successful `run --once` leaves
-//! under the lock's key, so that the command is not repeated.
+//! A *done mark* is what a successful `run --once` leaves under the lock's key, so that the command is not repeated.
 
 use std::{
     fmt::{self, Display},

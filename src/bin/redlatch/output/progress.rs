@@ -1,6 +1,6 @@
 //! Reports why `redlatch run` or `redlatch lead` is still waiting for the lock: the current holder, or an outage.
 //!
-//! On a terminal the holder is shown in a *status line*, which is updated in place.
+//! On a terminal the holder is shown in a status line.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},

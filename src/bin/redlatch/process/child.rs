@@ -1,5 +1,4 @@
-//! Spawns, signals and reaps the job: the user's command that runs under the lock, and the processes that it starts.
-//! The job has its own process group. Its *main process* is the one that redlatch spawns.
+//! Spawns, signals and reaps the job, which has its own process group.
 
 use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 

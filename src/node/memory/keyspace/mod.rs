@@ -1,9 +1,4 @@
 //! The locks and fencing counters of an in-memory node. The commands mirror the Lua scripts.
-//!
-//! An *attempt* is one try to acquire a lock, together with the lock that results. Attempts that use the same
-//! caller-supplied owner token are distinguished by an attempt ID, which is stored with the fencing counter (the
-//! *fence*). A *mark* is a prefix on the value of a key that stays in place after its release, for example to record
-//! that the protected work is done.
 
 mod shared;
 mod turn;
