@@ -109,6 +109,21 @@ async fn cancelled_acquire_or_extend_keeps_existing_lock(fixture: Fixture) {
 }
 
 #[tokio::test]
+async fn acquire_or_extend_cancelled_after_its_extend_keeps_existing_lock() {
+    let fixture = Fixture::with_servers(1);
+    let manager = fixture.manager();
+    let guard = manager.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
+    let mut join = Box::pin(manager.lock("k").owner(owner()).ttl(secs(6000)).acquire_or_extend());
+    // After each poll, the other lock waits until the server has run everything that the poll sent.
+    while !fixture.pttl_exceeds("k", secs(600)) {
+        assert!(futures_util::FutureExt::now_or_never(join.as_mut()).is_none());
+        manager.lock("other").await.unwrap().release().await.unwrap();
+    }
+    drop(join);
+    guard.try_extend(secs(600)).await.unwrap();
+}
+
+#[tokio::test]
 async fn refused_attempt_keeps_lock_of_same_owner_on_slow_node() {
     let fixture = Fixture::with_servers(3);
     let held = fixture.manager().lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
