@@ -2,7 +2,7 @@
 
 use super::spec::LockSpec;
 use crate::{
-    claim::{ClaimState, FIRST_ROUND, refusal::NodeRefusal},
+    claim::{ClaimState, refusal::NodeRefusal},
     engine::outage::QuorumHealth,
     error::{Error, Waiter},
     types::node_set::NodeSet,
@@ -51,7 +51,7 @@ impl AttemptError {
         if state.refusals().is_decisive() {
             return Self::contended(spec, state);
         }
-        let summary = state.round_summary(FIRST_ROUND);
+        let summary = state.summary_of_all_rounds();
         Self {
             health: QuorumHealth::from_summary(summary.clone()),
             error: summary.into_error(&spec.key.name),
@@ -64,7 +64,7 @@ impl AttemptError {
 
     /// The error of an attempt that ends because the probed node has refused.
     pub(super) fn refused_probe(spec: &LockSpec, state: &ClaimState) -> Self {
-        if QuorumHealth::from_summary(state.round_summary(FIRST_ROUND)).is_outage() {
+        if QuorumHealth::from_summary(state.summary_of_all_rounds()).is_outage() {
             Self::no_majority(spec, state)
         } else {
             Self::contended(spec, state)
@@ -76,7 +76,7 @@ impl AttemptError {
         let refusals = state.refusals();
         // Find the key whose expiry would make a majority possible, assuming that every node that has neither
         // refused nor failed will grant the next attempt.
-        let summary = state.round_summary(FIRST_ROUND);
+        let summary = state.summary_of_all_rounds();
         let refused_or_failed = refusals.len() + summary.errors.len();
         let blocker = refusals.last_blocker(summary.node_count().saturating_sub(refused_or_failed));
         let retry_after = blocker.and_then(|refusal| refusal.expires_in);

@@ -5,9 +5,10 @@
 //!
 //! # Why this is correct
 //!
-//! A heal only sets a key that is free, and its reply is a vote like any other, so it cannot cause two holders. What it
-//! must not do is prolong a lock that has been deleted or released (rule H in `docs/proofs.md`). Each heal follows a
-//! round of extends, and needs a lease that is still valid. Which nodes it goes to depends on that round:
+//! A heal only sets a key that is free, as an acquire does. It is subject to the same restart quarantine, and its reply is
+//! a vote like any other, so it cannot cause two holders. What it must not do is prolong a lock that has been deleted or
+//! released (rule H in `docs/proofs.md`). Each heal follows a round of extends, and needs a lease that is still valid.
+//! Which nodes it goes to depends on that round:
 //!
 //! - **A majority confirmed it.** The lock was held on a majority, so every node that lacks the key is healed.
 //! - **Only a minority confirmed it.** A node that had the key may have lost it in a deletion, so only the nodes that

@@ -45,7 +45,7 @@ impl Status {
     }
 }
 
-/// A lock that a majority has granted. The fields that other layers may set do not affect its validity.
+/// A lock that a majority has granted. The fields that other layers may set cannot move the current deadline.
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     /// The fencing token, or 0 for an unfenced lock.

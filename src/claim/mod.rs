@@ -63,10 +63,7 @@ use self::{
     state::Changes,
     wait::{ClaimWaiters, Condition, Wait},
 };
-pub(crate) use self::{
-    node_state::{FIRST_ROUND, NO_ROUND},
-    state::ClaimState,
-};
+pub(crate) use self::{node_state::NO_ROUND, state::ClaimState};
 use crate::{
     error::{LossReason, NodeError},
     metrics::{self, Label},
@@ -130,8 +127,8 @@ impl Claim {
         read(&lock(&self.inner).state)
     }
 
-    /// Calls `update` with the state locked and the current time. The change must not meet a [`Condition`], because no
-    /// waiter is woken.
+    /// Calls `update` with the state locked and the current time. No waiter is woken: one whose [`Condition`] is met by a
+    /// loss that is found here resumes at the next outcome.
     pub(crate) fn update<T>(&self, update: impl FnOnce(&mut ClaimState, LeaseInstant) -> T) -> T {
         // Read the clock after locking. An earlier reading could find a lock valid that has expired meanwhile.
         self.lock_and_count_loss(|inner| update(&mut inner.state, clock::now()))
@@ -294,11 +291,20 @@ impl Claim {
         wakeups.wake(self);
     }
 
+    /// Records that the loss, if one has been found, is being returned to the caller. `on_renewal` is still notified.
+    pub(crate) fn mark_loss_returned(&self) {
+        if self.read(ClaimState::loss).is_some() {
+            self.reports.set_warns_on_drop(false);
+        }
+    }
+
     // Withdrawing and releasing
 
     /// See [`ClaimState::withdraw`]. Idempotent.
     pub(crate) fn withdraw(&self) {
-        let hold_end = self.update(ClaimState::withdraw);
+        let withdraw =
+            |state: &mut ClaimState, now| state.release.is_none().then(|| state.withdraw(now));
+        let Some(hold_end) = self.update(withdraw) else { return };
         self.reports.on_withdrawn(self.key(), self.label, hold_end);
         self.changed.notify_waiters();
     }

@@ -10,7 +10,7 @@ use super::{
 use crate::{error::NodeError, rt::clock::LeaseInstant};
 
 /// Rounds are numbered from here. A query for "this round or later" therefore covers all rounds.
-pub(crate) const FIRST_ROUND: u32 = 1;
+pub(super) const FIRST_ROUND: u32 = 1;
 /// The value of a "last round" before there has been one.
 pub(crate) const NO_ROUND: u32 = FIRST_ROUND - 1;
 

@@ -83,11 +83,6 @@ impl Reports {
         lock(&self.0).warns_on_drop = enabled;
     }
 
-    /// Records that the loss, if there is one, is being returned to the caller. `on_renewal` is still notified.
-    pub(crate) fn mark_loss_returned(&self, status: Status) {
-        lock(&self.0).warns_on_drop &= status.loss().is_none();
-    }
-
     pub(crate) fn is_loss_reported(&self, status: Status) -> bool {
         let state = lock(&self.0);
         status.loss().is_some() && (state.is_loss_emitted || !state.warns_on_drop)

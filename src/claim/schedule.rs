@@ -1,7 +1,7 @@
 //! Whether a lock is renewed, when and for how long, and which timers the background task has for it.
 //!
-//! Renewal can be started and stopped from any thread, while the timers belong to the background task. A lock must have exactly one renewal timer while it is
-//! renewed, so both sides record their steps here, under one mutex:
+//! Renewal can be started and stopped from any thread, while the timers belong to the background task. A lock must have
+//! exactly one renewal timer while it is renewed, so both sides record their steps here, under one mutex:
 //!
 //! ```text
 //! Unset ──request_renewal_timer──▶ Requested ──take_missing_timers──▶ Set ──unschedule_if_stopped──▶ Unset

@@ -1,7 +1,8 @@
 //! The safety record of a claim: what was sent to each node, what each has replied, and the lease that follows from that.
 //!
 //! [`ClaimState`] does no I/O, reads no clock, and neither logs nor records metrics. Each method is one decision, which
-//! [`Claim`](super::Claim) runs under its mutex.
+//! [`Claim`](super::Claim) runs under its mutex. `heal.rs` and `release.rs` add the methods for healing and for the
+//! rounds of a release, and `tally.rs` read-only queries.
 //!
 //! # Why this is correct
 //!
@@ -212,7 +213,9 @@ impl ClaimState {
             changes.release_progress = self.require_release_retry(node);
         }
         let reply = match outcome.into_result() {
-            Ok(response) => self.record_response(node, request, response, now, &mut changes),
+            // Safety rule 6: nothing revives a lost lock.
+            Ok(_) if self.check_expiry(now).is_some() => LastReply::NotCounted,
+            Ok(response) => self.record_response(node, request, response, &mut changes),
             Err(error) => LastReply::Failed(error.into()),
         };
         let is_without_vote = matches!(reply, LastReply::NotCounted);
@@ -222,17 +225,18 @@ impl ClaimState {
     }
 
     /// Updates the node's vote from its response to an acquire or touch. A response counts even after its timeout,
-    /// unless the lock is already lost or the node has replied to a later round.
+    /// unless the node has replied to a later round.
+    ///
+    /// This is the only place that creates a vote. It does not get the current time, because a vote's validity counts
+    /// from when the request was sent (safety rule 5).
     fn record_response(
         &mut self,
         node: usize,
         request: Request,
         response: Response,
-        now: LeaseInstant,
         changes: &mut Changes,
     ) -> LastReply {
-        let is_lost = self.check_expiry(now).is_some();
-        if is_lost || !self.node_states[node].advance_replied_round(request.round) {
+        if !self.node_states[node].advance_replied_round(request.round) {
             return LastReply::NotCounted;
         }
         let grant = match response {
@@ -446,11 +450,9 @@ impl ClaimState {
     // Withdrawing
 
     /// Withdraws the claim and selects the nodes that need a release. Only releases may be sent afterwards. Returns
-    /// `None` if the lock was never held, or if the claim is already withdrawn.
+    /// `None` if the lock was never held.
     pub(super) fn withdraw(&mut self, now: LeaseInstant) -> Option<HoldEnd> {
-        if self.release.is_some() {
-            return None;
-        }
+        debug_assert!(self.release.is_none(), "a claim is withdrawn only once");
         let loss = self.check_expiry(now);
         // Closing the manager does not shorten the time that the nodes have granted.
         let was_valid = self.lease.as_ref().is_some_and(|lease| match loss {

@@ -169,6 +169,11 @@ impl ClaimState {
         RoundSummary { needed: self.majority_size, reached, errors, unheard }
     }
 
+    /// Like [`round_summary`](Self::round_summary), for each node's latest outcome in any round.
+    pub(crate) fn summary_of_all_rounds(&self) -> RoundSummary {
+        self.round_summary(FIRST_ROUND)
+    }
+
     /// Whether it is certain that a majority has confirmed `round`, or that no majority will.
     fn is_round_decided(&self, round: u32) -> bool {
         let lost = self.lease.as_ref().and_then(|lease| lease.loss_reason);

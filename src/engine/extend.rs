@@ -66,6 +66,7 @@ pub(crate) async fn extend_once(
         // Not left to the task, because this extend may need the node for its majority, and the guard may end soon.
         Box::pin(heal_after(quorum, claim, round)).await;
     }
+    // The replies have already moved the lock's deadline. This only decides whether to report success.
     let valid_until = engine.settings.clock_drift.deadline(sent_at, ttl);
     // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
     // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.

@@ -19,10 +19,10 @@ use crate::{
 /// The delays before the passes. The first leaves time for a rival to undo its attempt, and for a short hold to end.
 const BACKOFF: Backoff = Backoff::from_millis(20, 160);
 /// One pass is not always enough: the attempts of waiters occupy a free node now and then, and a node's counter may
-/// count only after a later round (see `Claim::accepts_counter`).
+/// count only after a later round (see `ClaimState::accepts_counter`).
 const MAX_PASSES: u32 = 8;
 
-/// Starts the task that heals `claim`. Call it when `Claim::begin_healing` has returned `true`.
+/// Starts the task that heals `claim`. Call it when `ClaimState::begin_healing` has returned `true`.
 pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
     let task = HealTask { quorum: quorum.clone(), claim: claim.clone(), has_ended: false };
     // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other

@@ -18,7 +18,7 @@ pub use crate::node::certificates::Certificates;
 /// The tracing target of the events about nodes.
 pub const NODE_TARGET: &str = crate::targets::NODE;
 
-/// The field `part` of the warning about a URL that has a user but no password.
+/// The field `part` of the warning about a URL that has a user but no password. Kept for compatibility.
 pub const USER_WITHOUT_PASSWORD: &str = crate::transport::url::USER_WITHOUT_PASSWORD;
 
 /// The outage patience of a request that has no wait timeout, unless the manager sets one.

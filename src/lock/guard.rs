@@ -179,11 +179,7 @@ impl LockGuard {
     /// Whether you still hold the lock, according to the local clock.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.claim()
-            .status()
-            .validity()
-            .inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
-            .is_ok()
+        self.claim().status().validity().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
     }
 
     /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
@@ -222,7 +218,7 @@ impl LockGuard {
     #[doc(alias("renew", "refresh"))]
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
         let result = extend(self.engine(), self.claim(), ttl).await;
-        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
+        result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
     /// Like [`extend`](Self::extend), but does not retry.
@@ -248,7 +244,7 @@ impl LockGuard {
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
         let result = extend_once(self.engine(), self.claim(), ttl).await;
-        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
+        result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
     /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. Has no
@@ -288,7 +284,7 @@ impl LockGuard {
     #[doc(alias = "watchdog")]
     pub fn start_renewal(&self) -> Result<()> {
         let result = self.engine().start_renewal(self.claim());
-        result.inspect_err(|_| self.claim().reports.mark_loss_returned(self.claim().status()))
+        result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
     /// Stops renewing the lock, without releasing it. Has no effect if renewal is off.

@@ -107,7 +107,7 @@ impl Loss {
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
         let reason = self.peek_reason()?;
-        self.state.claims.iter().for_each(|claim| claim.reports.mark_loss_returned(claim.status()));
+        self.state.claims.iter().for_each(|claim| claim.mark_loss_returned());
         Some(reason)
     }
 
@@ -210,7 +210,7 @@ impl Future for Lost<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
         self.poll_first_loss(cx).map(|(claim, reason)| {
-            claim.reports.mark_loss_returned(claim.status());
+            claim.mark_loss_returned();
             reason
         })
     }
@@ -259,7 +259,7 @@ impl<F: Future> Future for WhileHeld<'_, F> {
 
 /// Builds an [`Error::Lost`], and marks the loss as reported.
 fn lost_error(claim: &Claim, reason: LossReason) -> Error {
-    claim.reports.mark_loss_returned(claim.status());
+    claim.mark_loss_returned();
     Error::Lost { key: claim.key().to_owned(), reason }
 }
 

@@ -75,6 +75,14 @@ mod tests {
     }
 
     #[test]
+    fn patterns_match_turn_flag() {
+        let flag = '0';
+        assert_constant("TURN_FLAG", format!("'{flag}'"));
+        assert_constant("TURN_FLAG_PATTERN", format!("'^({flag})%d'"));
+        assert_constant("AFTER_TURN_FLAG_PATTERN", format!("'^{flag}(%d.*)'"));
+    }
+
+    #[test]
     fn comments_and_indentation_are_removed() {
         let script =
             Script::new("-- Header\r\n\r\nif a then\r\n  -- Why\r\n  return -1\r\nend\r\n");

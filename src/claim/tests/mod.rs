@@ -202,6 +202,23 @@ async fn mark_lost_keeps_first_reason() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lock_released_while_valid_is_not_reported_as_lost() {
+    let claim = held(NO_ID);
+    claim.withdraw();
+    advance(VALIDITY).await;
+    assert_eq!(claim.reports.take_loss_event(claim.status()), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_that_did_not_find_expiry_leaves_loss_unreported() {
+    let claim = held(NO_ID);
+    claim.reports.set_warns_on_drop(true);
+    advance(VALIDITY).await;
+    claim.mark_loss_returned();
+    assert_eq!(claim.reports.take_unreported_loss(claim.status()), Some(LossReason::Expired));
+}
+
+#[tokio::test(start_paused = true)]
 async fn unshared_lock_accepts_any_counter() {
     assert!(responds_ours(&claim(NO_ID), 0, 8));
     assert!(responds_ours(&held(NO_ID), 2, 8));

@@ -150,7 +150,7 @@ async fn summary_counts_each_node_once_across_rounds() {
     let claim = attempt_with(&[Yes, Failed, Nothing]);
     let count = |claim: &Claim| {
         let RoundSummary { reached, errors, unheard, .. } =
-            claim.read(|state| state.round_summary(FIRST_ROUND));
+            claim.read(|state| state.summary_of_all_rounds());
         (reached, errors.len(), unheard)
     };
     assert_eq!(count(&claim), (1, 1, 1));

@@ -25,6 +25,7 @@ local STATE_ENDED = 'x'
 local KEPT_MARK, DONE_MARK = '\1', '\1\1'
 -- See acquire.lua.
 local PLAIN_FENCE_LENGTH = 16
+local DO_NOT_KEEP = '0'
 
 local request_id = table.remove(ARGV)
 local lock_key, fence_key = KEYS[1], KEYS[2]
@@ -67,7 +68,7 @@ local can_record_end = is_chosen_owner or may_repeat and counter == tonumber(tok
 local ended_fence = counter > 0 and counter_text .. ' ' .. (is_chosen_owner and attempt_id .. STATE_ENDED or '')
 
 if value == owner and id_matches then
-  if keep_ms and keep_ms ~= '0' then
+  if keep_ms and keep_ms ~= DO_NOT_KEEP then
     -- A full server refuses SET unless the script has already written something.
     redis.call('PEXPIRE', lock_key, keep_ms)
     redis.call('SET', lock_key, mark .. owner, 'PX', keep_ms)
