@@ -108,7 +108,7 @@ pub use deadpool_redis;
 #[cfg(feature = "deadpool")]
 pub use redis;
 
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-025"))]
 pub use crate::metrics::describe_metrics;
 #[cfg(feature = "test-util")]
 pub use crate::node::memory::faults::Faults;

@@ -1,10 +1,13 @@
-//! Metrics through the `metrics` facade. Without the `metrics` feature, recording is a no-op.
+//! Metrics through the `metrics` facade. Each version of it has its own global recorder, and so its own feature. Without
+//! any, recording is a no-op.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::error::{Error, LossReason};
+
+pub(crate) const IS_ENABLED: bool = cfg!(any(feature = "metrics", feature = "metrics-025"));
 
 const ACQUIRE: &str = "redlatch_acquire_seconds";
 const ATTEMPTS: &str = "redlatch_acquire_attempts";
@@ -17,6 +20,23 @@ const GUARDS: &str = "redlatch_guards";
 const WAITERS: &str = "redlatch_waiters";
 const NODE: &str = "redlatch_node_seconds";
 const NODE_FAILURES: &str = "redlatch_node_failures_total";
+
+/// Runs the statements once for each enabled version of the `metrics` crate, which they can name as `facade`.
+#[cfg(any(feature = "metrics", feature = "metrics-025"))]
+macro_rules! for_each_facade {
+    ($($statements:tt)*) => {
+        #[cfg(feature = "metrics")]
+        {
+            use ::metrics as facade;
+            $($statements)*
+        }
+        #[cfg(feature = "metrics-025")]
+        {
+            use ::metrics_025 as facade;
+            $($statements)*
+        }
+    };
+}
 
 /// The user's label for a kind of lock. Attached to every metric about locks.
 pub(crate) type Label = Option<&'static str>;
@@ -136,24 +156,26 @@ pub(crate) fn record_node_failure(node: &str) {
 /// ```
 /// redlatch::describe_metrics();
 /// ```
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-025"))]
 pub fn describe_metrics() {
-    use ::metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
-    describe_histogram!(ACQUIRE, Unit::Seconds, "duration of an acquire, including waiting");
-    describe_histogram!(ATTEMPTS, Unit::Count, "attempts per acquire");
-    describe_histogram!(
-        HOLD,
-        Unit::Seconds,
-        "time from acquiring a lock until its guard is released or dropped"
-    );
-    describe_histogram!(MARGIN, Unit::Seconds, "validity left when a renewal was confirmed");
-    describe_counter!(RENEWAL_FAILURES, Unit::Count, "renewals not confirmed by a majority");
-    describe_counter!(LOSSES, Unit::Count, "locks lost while held by a guard");
-    describe_counter!(RELEASE_FAILURES, Unit::Count, "releases not confirmed in time");
-    describe_gauge!(GUARDS, Unit::Count, "guards of held locks in this process");
-    describe_gauge!(WAITERS, Unit::Count, "acquires queued in this process");
-    describe_histogram!(NODE, Unit::Seconds, "command latency per node");
-    describe_counter!(NODE_FAILURES, Unit::Count, "failed commands per node");
+    for_each_facade! {
+        use facade::{Unit, describe_counter, describe_gauge, describe_histogram};
+        describe_histogram!(ACQUIRE, Unit::Seconds, "duration of an acquire, including waiting");
+        describe_histogram!(ATTEMPTS, Unit::Count, "attempts per acquire");
+        describe_histogram!(
+            HOLD,
+            Unit::Seconds,
+            "time from acquiring a lock until its guard is released or dropped"
+        );
+        describe_histogram!(MARGIN, Unit::Seconds, "validity left when a renewal was confirmed");
+        describe_counter!(RENEWAL_FAILURES, Unit::Count, "renewals not confirmed by a majority");
+        describe_counter!(LOSSES, Unit::Count, "locks lost while held by a guard");
+        describe_counter!(RELEASE_FAILURES, Unit::Count, "releases not confirmed in time");
+        describe_gauge!(GUARDS, Unit::Count, "guards of held locks in this process");
+        describe_gauge!(WAITERS, Unit::Count, "acquires queued in this process");
+        describe_histogram!(NODE, Unit::Seconds, "command latency per node");
+        describe_counter!(NODE_FAILURES, Unit::Count, "failed commands per node");
+    }
 }
 
 /// An optional metric label, as name and value.
@@ -163,39 +185,44 @@ fn lock_label(label: Label) -> Pair<'static> {
     label.map(|label| ("label", label))
 }
 
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-025"))]
 mod recorder {
-    use metrics::{counter, gauge, histogram};
-
     use super::Pair;
+
+    /// Converts the pairs to the labels of the enclosing `facade`.
+    macro_rules! labels {
+        ($pairs:expr) => {
+            Vec::from_iter(
+                $pairs
+                    .iter()
+                    .flatten()
+                    .map(|&(name, value)| facade::Label::new(name, value.to_owned())),
+            )
+        };
+    }
 
     /// Increments a counter.
     pub(super) fn increment_counter<const N: usize>(name: &'static str, pairs: [Pair<'_>; N]) {
-        counter!(name, labels(pairs)).increment(1);
+        for_each_facade! { facade::counter!(name, labels!(pairs)).increment(1); }
     }
 
-    /// Records a value in a histogram. `value` is a closure, so that it is not computed without the `metrics` feature.
+    /// Records a value in a histogram. `value` is a closure, so that it is not computed if metrics are disabled.
     pub(super) fn record_histogram<const N: usize>(
         name: &'static str,
         pairs: [Pair<'_>; N],
         value: impl FnOnce() -> f64,
     ) {
-        histogram!(name, labels(pairs)).record(value());
+        let value = value();
+        for_each_facade! { facade::histogram!(name, labels!(pairs)).record(value); }
     }
 
     /// Adds `by` to a gauge.
     pub(super) fn add_to_gauge<const N: usize>(name: &'static str, pairs: [Pair<'_>; N], by: f64) {
-        gauge!(name, labels(pairs)).increment(by);
-    }
-
-    fn labels<const N: usize>(pairs: [Pair<'_>; N]) -> Vec<metrics::Label> {
-        let to_label =
-            |(name, value): (&'static str, &str)| metrics::Label::new(name, value.to_owned());
-        pairs.into_iter().flatten().map(to_label).collect()
+        for_each_facade! { facade::gauge!(name, labels!(pairs)).increment(by); }
     }
 }
 
-#[cfg(not(feature = "metrics"))]
+#[cfg(not(any(feature = "metrics", feature = "metrics-025")))]
 mod recorder {
     use super::Pair;
 

@@ -124,7 +124,7 @@ impl NodeContext {
     /// Records the latency of a reply, or counts a failure. Failures that originate in this process are not counted
     /// against the node.
     pub(super) fn record_metrics(&self, sent_at: LeaseInstant, failure: Option<&Failure>) {
-        if !cfg!(feature = "metrics") {
+        if !metrics::IS_ENABLED {
             return;
         }
         match failure {

@@ -5,6 +5,8 @@ mod list;
 mod log_output;
 #[cfg(feature = "metrics")]
 mod metrics;
+#[cfg(feature = "metrics-025")]
+mod metrics_025;
 mod preflight;
 mod status;
 mod tracing;
