@@ -86,6 +86,13 @@ impl From<deadpool_redis::sentinel::Pool> for Node {
 }
 
 /// Everything that a manager accepts as a node: a [`Node`], a URL, a client or a pool.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a Redis node for redlatch",
+    label = "expected a URL, a `Node`, a `redis::Client` or a `deadpool_redis` pool",
+    note = "a pool must come from deadpool-redis 0.23 and a client from redis 1; `cargo tree -d` shows if you have another version",
+    note = "both need redlatch's feature `deadpool`, and pools for a cluster or Sentinel also need `cluster` or `sentinel`",
+    note = "passing the server's URL works with any version"
+)]
 pub trait IntoNode: sealed::Sealed {
     /// Converts the value into a node.
     ///
@@ -125,4 +132,10 @@ into_node! {
     deadpool_redis::cluster::Pool: self => Ok(self.into());
     #[cfg(all(feature = "sentinel", feature = "deadpool"))]
     deadpool_redis::sentinel::Pool: self => Ok(self.into());
+    #[cfg(feature = "deadpool")]
+    &Pool: self => Ok(self.clone().into());
+    #[cfg(all(feature = "cluster", feature = "deadpool"))]
+    &deadpool_redis::cluster::Pool: self => Ok(self.clone().into());
+    #[cfg(all(feature = "sentinel", feature = "deadpool"))]
+    &deadpool_redis::sentinel::Pool: self => Ok(self.clone().into());
 }

@@ -54,6 +54,14 @@ examples! {
     metrics: &["redlatch_acquire_seconds_count{outcome=\"acquired\"} 9", "redlatch_losses_total"];
 }
 
+#[tokio::test]
+async fn deadpool_runs_on_one_server() {
+    let servers = [Server::start()];
+    let output = with_timeout(run("deadpool", &servers)).await;
+    assert!(output.contains("read under fencing token"), "{output}");
+    assert!(servers[0].lock_keys().is_empty());
+}
+
 /// Asserts that the example succeeds, prints every string in `expected`, uses the servers, and leaves no lock held.
 async fn assert_prints(name: &str, fixture: Option<Fixture>, expected: &[&str]) {
     let servers = fixture.as_ref().map_or(&[][..], Fixture::servers);
