@@ -228,17 +228,21 @@ async fn missing_program_fails_before_waiting_for_lock() {
 #[tokio::test]
 async fn max_hold_terminates_hanging_command() {
     let (servers, workdir) = (Server::start_many(3), WorkDir::new());
-    let args =
-        ["--json", "run", "--max-hold", "3s", "k", "sh", "-c", "echo $$ > pid; exec sleep 600"];
-    let mut hanging = Running::start(workdir.apply_to(&mut redlatch(&servers, &args)));
-    assert_eq!(hanging.wait_for_event("ending").await["reason"], "max-hold");
-    hanging.finish().await.assert_code(70);
-    workdir.wait_for_exit("pid").await;
-    // The maximum hold time exceeds the TTL, so the lock is renewed before it ends.
-    let args = ["run", "--ttl", "1s", "--max-hold", "4s", "k", "sleep", "600"];
+    // The first limit is below the default TTL. The second exceeds its TTL, so that lock is renewed before it ends.
+    let limits =
+        [("k", &["--max-hold", "9s"][..]), ("renewed", &["--ttl", "9s", "--max-hold", "13s"])];
     let start = Instant::now();
-    run_on(&servers, &args).await.assert_code(70).assert_stderr("--max-hold");
-    assert!(start.elapsed() >= secs(2), "{:?}", start.elapsed());
+    let hanging = limits.map(|(key, limit)| {
+        let job = [key, "sh", "-c", "echo $$ > $REDLATCH_KEY; exec sleep 600"];
+        let mut command = redlatch(&servers, &[&["--json", "run"], limit, &job].concat());
+        (key, Running::start(workdir.apply_to(&mut command)))
+    });
+    for (key, mut running) in hanging {
+        assert_eq!(running.wait_for_event("ending").await["reason"], "max-hold");
+        running.finish().await.assert_code(70);
+        workdir.wait_for_exit(key).await;
+    }
+    assert!(start.elapsed() >= secs(9), "{:?}", start.elapsed());
     run_on(&servers, &["run", "--max-hold", "1h", "k", "true"])
         .await
         .assert_code(0)

@@ -6,10 +6,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use redlatch::{IntoNode, LockManager, Result, deadpool_redis};
 use tokio::task::JoinHandle;
+use tokio::time::advance;
 
-use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout};
+use crate::support::{Proxy, Server, eventually, millis, secs, with_frozen_clock, with_timeout};
 
 /// More requests than a connection writes before it waits for replies.
 const BURST: usize = 3_000;
@@ -55,14 +57,27 @@ async fn blocked_thread_does_not_time_out_requests() {
     blocking.await.unwrap();
 }
 
-/// Replies arrive in chunks. Each gap is well below the node timeout, but all replies together take much longer.
+/// Replies arrive in chunks. Each gap is below the node timeout, but all replies together take longer.
 #[tokio::test]
 async fn queued_requests_do_not_time_out_while_replies_arrive() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let manager = warm_manager(proxy.url(), secs(1)).await;
     proxy.delay_replies(millis(100));
-    assert_all_succeed(spawn_lock_cycles(&manager, BURST)).await;
+    let guards = with_frozen_clock(async {
+        let acquire = |n| manager.lock(format!("k{n}")).try_acquire();
+        let mut acquires: FuturesUnordered<_> = (0..2 * BURST).map(acquire).collect();
+        let mut guards = Vec::new();
+        while let Some(guard) = acquires.next().await {
+            guards.push(guard.unwrap());
+            // That is more than can be in flight, so a reply has arrived since the clock last advanced.
+            if guards.len() % 1_100 == 0 {
+                advance(millis(400)).await;
+            }
+        }
+        guards
+    });
+    assert_eq!(guards.await.len(), 2 * BURST);
 }
 
 /// A pool's connection has a low in-flight limit.
@@ -71,7 +86,7 @@ async fn requests_beyond_pool_in_flight_limit_do_not_time_out() {
     let server = Server::start();
     let proxy = Proxy::start(&server);
     let pool = deadpool_redis::Config::from_url(proxy.url()).create_pool(None).unwrap();
-    let manager = warm_manager(pool, secs(1)).await;
+    let manager = warm_manager(&pool, secs(1)).await;
     proxy.delay_replies(millis(200));
     assert_all_succeed(spawn_lock_cycles(&manager, 320)).await;
 }

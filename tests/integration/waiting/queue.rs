@@ -242,9 +242,14 @@ async fn hundred_idle_waiters_send_few_commands(fixture: Fixture) {
         subscribed_channels(&fixture) >= fixture.servers().len()
     })
     .await;
-    fixture.servers().iter().for_each(Server::reset_calls);
-    tokio::time::sleep(secs(2)).await;
-    let script_calls: u64 = fixture.servers().iter().map(Server::script_calls).sum();
+    let count_script_calls = async |duration| {
+        fixture.servers().iter().for_each(Server::reset_calls);
+        tokio::time::sleep(duration).await;
+        fixture.servers().iter().map(Server::script_calls).sum::<u64>()
+    };
+    // Each new subscription causes an attempt, and so does the request for the turn.
+    eventually("the waiters are idle", async || count_script_calls(millis(300)).await == 0).await;
+    let script_calls = count_script_calls(secs(2)).await;
     assert!(
         script_calls <= 4 * fixture.servers().len() as u64,
         "{script_calls} script calls in two seconds"

@@ -98,6 +98,8 @@ impl Job<'_> {
         signals: &mut Signals,
         reporter: &Reporter,
     ) -> io::Result<Outcome> {
+        // The limit counts from the acquisition, and spawning can be slow.
+        let hold_deadline = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
         // Catch TSTP before spawning, so that it cannot suspend redlatch while the job starts.
         signals.also_catch(SUSPENDING)?;
         let child = Child::start(self, guard, reporter)?;
@@ -105,7 +107,6 @@ impl Job<'_> {
         let grace = self.grace;
         let needs_terminal = false;
         let interrupted_by = None;
-        let hold_deadline = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
         let mut supervisor = Supervisor {
             guard,
             child,
