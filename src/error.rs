@@ -66,11 +66,14 @@ pub enum Error {
         yielded_to: Option<Waiter>,
     },
     /// The lock is no longer yours: it has expired, or another owner has it.
-    #[error("lock {key:?} is no longer held: it has expired or another owner has it")]
+    #[error("lock {key:?} {}", not_held_cause(*is_token_shortened))]
     #[non_exhaustive]
     NotHeld {
         /// The lock's key.
         key: String,
+        /// Whether the caller's owner token looks like the result of `OwnerToken::to_string`.
+        #[doc(hidden)]
+        is_token_shortened: bool,
     },
     /// The retry policy allowed no further attempt.
     #[error("gave up on lock {key:?} after {} ({})", Count(*attempts, "attempt"), ShortCause(source))]
@@ -155,12 +158,24 @@ impl Error {
         Self::Config { message: message.into() }
     }
 
+    pub(crate) fn not_held(key: &str) -> Self {
+        Self::NotHeld { key: key.to_owned(), is_token_shortened: false }
+    }
+
+    /// Records whether the owner token that the caller passed is shortened, if that can be the cause of this error.
+    pub(crate) fn with_shortened_token(self, is_token_shortened: bool) -> Self {
+        match self {
+            Self::NotHeld { key, .. } => Self::NotHeld { key, is_token_shortened },
+            error => error,
+        }
+    }
+
     /// Returns the key of the lock, if the error is about one.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match self {
             Self::AlreadyHeld { key, .. }
-            | Self::NotHeld { key }
+            | Self::NotHeld { key, .. }
             | Self::RetriesExhausted { key, .. }
             | Self::WaitTimeout { key, .. }
             | Self::ValidityExpired { key, .. }
@@ -177,6 +192,37 @@ impl Error {
         match self.last_cause() {
             Self::Unavailable { nodes, .. } => nodes,
             _ => &[],
+        }
+    }
+
+    /// Returns the remaining TTL of the lock that [blocked](Self::AlreadyHeld) the request, or its last attempt if it gave
+    /// up. `None` for other errors, and for a key without an expiry.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// # let manager = redlatch::LockManager::in_memory();
+    /// let _guard = manager.lock("k").holder("web-1").await?;
+    /// let error = manager.lock("k").wait_timeout(Duration::from_millis(10)).await.unwrap_err();
+    /// assert_eq!(error.holder(), Some("web-1"));
+    /// assert!(error.retry_after().is_some());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self.last_cause() {
+            Self::AlreadyHeld { retry_after, .. } => *retry_after,
+            _ => None,
+        }
+    }
+
+    /// Returns the [name](crate::LockRequest::holder) of the holder that [blocked](Self::AlreadyHeld) the request, or its
+    /// last attempt if it gave up. `None` for other errors, and for a holder without a name.
+    #[must_use]
+    pub fn holder(&self) -> Option<&str> {
+        match self.last_cause() {
+            Self::AlreadyHeld { holder, .. } => holder.as_deref(),
+            _ => None,
         }
     }
 
@@ -259,6 +305,14 @@ impl Display for Waiter {
             Self::Writer => "a writer",
             Self::OlderRequest => "an older request",
         })
+    }
+}
+
+const fn not_held_cause(is_token_shortened: bool) -> &'static str {
+    if is_token_shortened {
+        "is not held by this owner token, which looks shortened by `to_string()`: use `as_str()` for the whole token"
+    } else {
+        "is no longer held: it has expired or another owner has it"
     }
 }
 
@@ -522,7 +576,7 @@ mod tests {
             (held(false), "contended"),
             (held(true), "contended done"),
             (Error::ValidityExpired { key: key(), ttl, elapsed }, "late"),
-            (Error::NotHeld { key: key() }, "not held"),
+            (Error::not_held(&key()), "not held"),
             (Error::Lost { key: key(), reason: LossReason::Taken }, "lost"),
             (unavailable(), "unavailable"),
             (wait_timeout_error(held(true)), "contended done timeout"),

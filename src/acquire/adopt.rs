@@ -118,9 +118,7 @@ async fn find_attempt_id(
     let existing = find_existing_lock(engine, key, owner, None)
         .await?
         .filter(|existing| existing.token == token);
-    existing
-        .map(|existing| existing.attempt_id)
-        .ok_or_else(|| Error::NotHeld { key: key.name.to_string() })
+    existing.map(|existing| existing.attempt_id).ok_or_else(|| Error::not_held(&key.name))
 }
 
 /// Whether another guard may join an owner's existing lock. It may not in these cases:
@@ -226,7 +224,7 @@ async fn adopt(
     });
     if confirmed_count < quorum.majority_size() {
         if refused_count > quorum.node_count() - quorum.majority_size() {
-            return Err(Error::NotHeld { key: claim.key().to_owned() });
+            return Err(Error::not_held(claim.key()));
         }
         return Err(summary.into_error(claim.key()));
     }

@@ -44,13 +44,23 @@ struct ReportState {
 }
 
 impl Reports {
-    /// The `hold` span, which covers the time for which the lock is held. If that is disabled, the span of the caller.
+    /// The `hold` span, which covers the time for which the lock is held, or the span from `set_scope`.
     pub(crate) fn span(&self) -> Span {
         lock(&self.0).span.clone().unwrap_or_else(Span::none)
     }
 
     pub(crate) fn set_span(&self, span: Span) {
-        lock(&self.0).span = Some(span);
+        // Dropping a span calls the subscriber, so do that after unlocking.
+        let previous = lock(&self.0).span.replace(span);
+        drop(previous);
+    }
+
+    /// If the `hold` span is disabled, uses the current span for the lock's events. Only for a guard that ends within
+    /// that span: one that outlived it would keep it open.
+    pub(crate) fn set_scope(&self) {
+        if self.span().is_disabled() {
+            self.set_span(Span::current());
+        }
     }
 
     /// Logs the end of the lock, if it was held, and closes its span.

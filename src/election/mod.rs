@@ -307,7 +307,9 @@ impl Election {
                     failures = 0;
                     has_warned = false;
                     match guard
-                        .while_held(work.clone()(&mut state, &guard).instrument(guard.span()))
+                        .while_held(
+                            work.clone()(&mut state, &guard).instrument(guard.begin_scope()),
+                        )
                         .await
                     {
                         Ok(ControlFlow::Break(value)) => {

@@ -117,8 +117,6 @@ impl ClaimGuard {
             fencing_token = token,
             label
         );
-        // Above the debug level, the warning about a loss must still appear in the caller's span.
-        let span = if span.is_disabled() { caller_span.clone() } else { span };
         claim.reports.set_span(span);
         if !claim.try_hold(token, ttl) {
             let key = claim.key().to_owned();
@@ -152,7 +150,7 @@ impl ClaimGuard {
         let _in_time = engine.with_release_timeout(claim.wait(Condition::ReleaseDecided)).await;
         claim.read(|state| match state.release_result() {
             Some(true) => Ok(()),
-            Some(false) => Err(Error::NotHeld { key: claim.key().to_owned() }),
+            Some(false) => Err(Error::not_held(claim.key())),
             None => Err(state.release_summary().into_error(claim.key())),
         })
     }

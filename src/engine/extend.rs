@@ -95,7 +95,7 @@ pub(super) fn check_held(claim: &Claim) -> Result<()> {
         Ok(_) => Ok(()),
         Err(LossReason::Closed) => Err(Error::Closed),
         Err(LossReason::Expired | LossReason::Taken | LossReason::Released) => {
-            Err(Error::NotHeld { key: claim.key().to_owned() })
+            Err(Error::not_held(claim.key()))
         }
     }
 }

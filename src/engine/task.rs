@@ -212,11 +212,16 @@ impl Engine {
         if super::events::take_orphaned_warning(claim)
             && !mem::replace(&mut lock(&self.runtimes).has_warned_no_runtime, true)
         {
+            let advice = if self.registry.is_closed() {
+                "drop all guards before you close the manager"
+            } else {
+                "await LockManager::close() before the runtime ends"
+            };
             tracing::warn!(
                 target: targets::LOCK,
                 key = claim.key(),
                 "lock dropped after the runtime ended: it stays until its TTL is over, as will any lock dropped later; \
-                 await LockManager::close() before the runtime ends"
+                 {advice}"
             );
         }
     }

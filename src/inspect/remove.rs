@@ -46,7 +46,7 @@ pub(crate) async fn release_by_owner(
     let attempt_ids = attempt_ids_to_release(engine, &status, owner);
     let count = |id: &AttemptId| attempt_ids.iter().flatten().filter(|other| *other == id).count();
     let Some(attempt_id) = attempt_ids.iter().flatten().copied().max_by_key(count) else {
-        return Err(Error::NotHeld { key: key.name.to_string() });
+        return Err(Error::not_held(&key.name));
     };
     let identity = Identity { key, owner: owner.clone(), attempt_id };
     // The counter is this lock's token only if the lock has written it.
@@ -180,6 +180,6 @@ async fn release_on_nodes(
     } else if deleted_count + errors.len() >= needed {
         Err(RoundSummary { needed, reached: deleted_count, errors, unheard: 0 }.into_error(key))
     } else {
-        Err(Error::NotHeld { key: key.to_string() })
+        Err(Error::not_held(key))
     }
 }

@@ -91,7 +91,7 @@ macro_rules! blocking_requests {
                 self.options.auto_renew = true;
                 let engine = self.engine.clone();
                 let held = engine.block_on("run", self.acquire())?;
-                let value = held.span().in_scope(|| work(&held));
+                let value = held.begin_scope().in_scope(|| work(&held));
                 engine.block_on("run", held.while_held(ready(())))?;
                 check_release(held.blocking_release())?;
                 Ok(value)

@@ -99,8 +99,9 @@ impl LockGuard {
         self.claim_guard.claim()
     }
 
-    /// The span in which work under this lock runs.
-    pub(crate) fn span(&self) -> Span {
+    /// Ties the lock's events to the caller of a scoped method such as `run`. Returns the span for the work.
+    pub(crate) fn begin_scope(&self) -> Span {
+        self.claim().reports.set_scope();
         self.claim().reports.span()
     }
 
@@ -127,6 +128,9 @@ impl LockGuard {
     }
 
     /// Returns the owner token, which is stored under the key in Redis and proves ownership. Keep it out of logs.
+    ///
+    /// To store the token or pass it on, use [`OwnerToken::as_str`]. `to_string()` shortens it, so that a
+    /// [release](crate::LockManager::release) with the result does not find the lock.
     #[must_use]
     pub fn owner_token(&self) -> &OwnerToken {
         &self.claim().identity.owner

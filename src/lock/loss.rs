@@ -267,7 +267,7 @@ fn lost_error(claim: &Claim, reason: LossReason) -> Error {
 /// its end, and becomes [`Error::Lost`]. Other errors are only logged.
 pub(super) fn check_release(release_result: Result<()>) -> Result<()> {
     match release_result {
-        Err(Error::NotHeld { key }) => Err(Error::Lost { key, reason: LossReason::Taken }),
+        Err(Error::NotHeld { key, .. }) => Err(Error::Lost { key, reason: LossReason::Taken }),
         release_result => {
             warn_if_unconfirmed(release_result);
             Ok(())

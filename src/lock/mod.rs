@@ -124,7 +124,7 @@ fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
 
 /// Runs `work` while `guard` holds its auto-renewed lock, then releases the lock.
 async fn run_locked<T>(guard: LockGuard, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
-    let value = guard.while_held(work(&guard).instrument(guard.span())).await?;
+    let value = guard.while_held(work(&guard).instrument(guard.begin_scope())).await?;
     check_release(guard.release().await)?;
     Ok(value)
 }

@@ -124,7 +124,7 @@ impl LockRequest {
             }
             Once::Done { retry_after } => return Ok(Once::Done { retry_after }),
         };
-        match guard.while_held(work(&guard).instrument(guard.span())).await? {
+        match guard.while_held(work(&guard).instrument(guard.begin_scope())).await? {
             Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
             Err(error) => {
                 warn_if_unconfirmed(guard.release().await);
@@ -215,7 +215,7 @@ impl LockGuard {
         let release_result = self.release().await;
         // A lock that was already lost is released without being marked as done.
         if release_result.is_ok() && !claim.read(ClaimState::marks_done) {
-            return Err(Error::NotHeld { key: claim.key().to_owned() });
+            return Err(Error::not_held(claim.key()));
         }
         release_result
     }

@@ -62,7 +62,7 @@ impl LockSet {
     /// Fails with [`Error::NotHeld`] for the first lock that is no longer valid.
     pub(super) fn check_valid(&self) -> Result<()> {
         match self.guards.iter().find(|guard| !guard.is_valid()) {
-            Some(lost) => Err(Error::NotHeld { key: lost.key().to_owned() }),
+            Some(lost) => Err(Error::not_held(lost.key())),
             None => Ok(()),
         }
     }
@@ -188,6 +188,38 @@ impl LockSet {
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
         join_results(self.guards.iter().map(|guard| guard.try_extend(ttl))).await
+    }
+
+    /// Starts renewing all the locks in the background: see [`LockGuard::start_renewal`].
+    ///
+    /// # Errors
+    ///
+    /// As [`LockGuard::start_renewal`]. If a lock is already lost, the error names it, and no renewal is started.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+    /// let set = LockManager::in_memory().lock_all(["a", "b"]).acquire().await?;
+    /// set.start_renewal()?;
+    /// tokio::time::sleep(Duration::from_secs(3600)).await;
+    /// assert!(set.is_valid());
+    /// set.stop_renewal();
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "watchdog")]
+    pub fn start_renewal(&self) -> Result<()> {
+        match self.guards.iter().find(|guard| !guard.is_valid()) {
+            Some(lost) => lost.start_renewal(),
+            None => self.guards.iter().try_for_each(LockGuard::start_renewal),
+        }
+    }
+
+    /// Stops renewing the locks, without releasing them: see [`LockGuard::stop_renewal`].
+    pub fn stop_renewal(&self) {
+        self.guards.iter().for_each(LockGuard::stop_renewal);
     }
 
     /// Returns a future that resolves with the reason as soon as any of the locks is lost: see [`LockGuard::lost`].
@@ -320,9 +352,10 @@ impl LockSet {
         join_results(self.into_guards().into_iter().map(LockGuard::release)).await
     }
 
-    /// The span in which work under these locks runs: that of the first lock.
-    pub(super) fn span(&self) -> Span {
-        self.guards.first().map_or_else(Span::none, LockGuard::span)
+    /// See [`LockGuard::begin_scope`]. The work runs in the span of the first lock.
+    pub(super) fn begin_scope(&self) -> Span {
+        self.claims().for_each(|claim| claim.reports.set_scope());
+        self.claims().next().map_or_else(Span::none, |claim| claim.reports.span())
     }
 
     fn claims(&self) -> impl Iterator<Item = &Claim> {

@@ -179,7 +179,7 @@ impl LockSetRequest {
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockSet) -> T) -> Result<T> {
         self.options.auto_renew = true;
         let set = self.acquire().await?;
-        let value = set.while_held(work(&set).instrument(set.span())).await?;
+        let value = set.while_held(work(&set).instrument(set.begin_scope())).await?;
         check_release(set.release().await)?;
         Ok(value)
     }
@@ -263,7 +263,7 @@ impl LockSetRequest {
                 ticker.tick().await;
                 match held.extend(self.options.ttl).await {
                     // `extend` retried for as long as the lock was valid, so the lock is now lost.
-                    Err(Error::Unavailable { key, .. }) => return Error::NotHeld { key },
+                    Err(Error::Unavailable { key, .. }) => return Error::not_held(&key),
                     Err(error) => return error,
                     Ok(()) => {}
                 }

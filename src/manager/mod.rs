@@ -251,7 +251,9 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn adopt(&self, ticket: LockTicket) -> Result<LockGuard> {
-        adopt::adopt_ticket(&self.engine, ticket).await.map(LockGuard::new)
+        let is_token_shortened = ticket.owner_token.looks_shortened();
+        let result = adopt::adopt_ticket(&self.engine, ticket).await;
+        result.map(LockGuard::new).map_err(|error| error.with_shortened_token(is_token_shortened))
     }
 
     /// Releases a lock by its key and owner token, for a caller that does not have the guard. If `owner` is a reader of
@@ -288,7 +290,8 @@ impl LockManager {
     /// ```
     #[doc(alias = "unlock")]
     pub async fn release(&self, key: impl Into<String>, owner: &OwnerToken) -> Result<()> {
-        remove::release_by_owner(&self.engine, key.into(), owner).await
+        let result = remove::release_by_owner(&self.engine, key.into(), owner).await;
+        result.map_err(|error| error.with_shortened_token(owner.looks_shortened()))
     }
 
     /// Returns who holds a lock and for how long. This call is read-only.

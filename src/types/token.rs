@@ -23,6 +23,9 @@ const NAME_SEPARATOR: &str = "/\u{1}";
 /// Starts the value of a shared lock. No owner token starts with it. Must match the Lua scripts.
 pub(crate) const READERS_PREFIX: &str = "readers \u{1}";
 
+/// Replaces the end of a token that is displayed.
+const ELLIPSIS: &str = "…";
+
 const MAX_NAME_CHARS: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 
@@ -111,7 +114,7 @@ impl fmt::Display for FencingToken {
 ///
 /// Every acquire generates a fresh random token unless the request supplies one. Anyone who knows the token can
 /// [release](crate::LockManager::release) the lock, so `Debug` and `Display` show only its first 8 characters, preceded
-/// by the [holder name](crate::LockRequest::holder) if there is one.
+/// by the [holder name](crate::LockRequest::holder) if there is one. Use [`as_str`](Self::as_str) for the whole token.
 ///
 /// ```
 /// use redlatch::OwnerToken;
@@ -170,6 +173,11 @@ impl OwnerToken {
     /// Whether the token has the form of a generated one, and so is unlikely to have been supplied by a caller.
     pub(crate) fn looks_generated(&self) -> bool {
         is_generated_secret(&self.0) || self.name_and_secret().is_some()
+    }
+
+    /// Whether the token has the form that `Display` gives to a longer one.
+    pub(crate) fn looks_shortened(&self) -> bool {
+        self.0.ends_with(ELLIPSIS)
     }
 
     /// Whether this stored value is one that redlatch generates, with or without a mark. Some other libraries also
@@ -290,7 +298,7 @@ impl fmt::Display for OwnerToken {
         };
         let shown_len = secret.char_indices().nth(8).map_or(secret.len(), |(end, _)| end);
         f.write_str(&secret[..shown_len])?;
-        if shown_len < secret.len() { f.write_str("…") } else { Ok(()) }
+        if shown_len < secret.len() { f.write_str(ELLIPSIS) } else { Ok(()) }
     }
 }
 

@@ -239,10 +239,15 @@ impl Registry {
         }
         let keys: Vec<_> = orphaned.iter().take(MAX_LOGGED_KEYS).map(|claim| claim.key()).collect();
         let locks = if count == 1 { "lock was" } else { "locks were" };
+        let advice = if self.is_closed() {
+            "close() could not confirm the release, so the key stays until its TTL ends"
+        } else {
+            "await LockManager::close() before it ends"
+        };
         tracing::warn!(
             target: targets::LOCK,
             ?keys,
-            "{count} {locks} dropped but not released before the runtime ended; await LockManager::close() before it ends"
+            "{count} {locks} dropped but not released before the runtime ended; {advice}"
         );
     }
 }

@@ -1,16 +1,18 @@
 //! The lines that the stock `tracing_subscriber::fmt` prints during the life of a lock.
 
+use std::future::pending;
 use std::io::Write;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use redlatch::LockManager;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Instrument, Level};
 use tracing_subscriber::fmt::format::FmtSpan;
 
-use crate::support::{millis, secs};
+use crate::support::{LONG_TTL, MAX_WAIT, Server, millis, secs};
 
 /// The output of the stock subscriber on this thread, without timestamps.
 #[derive(Clone, Default)]
@@ -143,12 +145,64 @@ fn blocking_work_runs_in_hold_span() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_keeps_span_of_caller_at_info_level_in_memory() {
-    let (output, _default) = Output::capture(Level::INFO, FmtSpan::NONE);
-    let request = LockManager::in_memory().lock("k").ttl(secs(10)).auto_renew().max_hold(secs(10));
-    let _guard =
-        request.acquire().instrument(tracing::info_span!("request", id = 7)).await.unwrap();
-    sleep(secs(11)).await;
+async fn guard_does_not_keep_span_of_caller_open_at_info_level_in_memory() {
+    let (output, _default) = Output::capture(Level::INFO, FmtSpan::CLOSE);
+    let manager = LockManager::in_memory();
+    let acquire = async {
+        let ticket = manager.lock("adopted").await.unwrap().into_ticket();
+        let guard = manager.lock("k").auto_renew().await.unwrap();
+        (guard, manager.lock_all(["a", "b"]).await.unwrap(), manager.adopt(ticket).await.unwrap())
+    };
+    let _guards = acquire.instrument(tracing::info_span!("request", id = 7)).await;
     let [line] = &output.lines()[..] else { panic!("{:#?}", output.lines()) };
-    assert!(line.starts_with("WARN request{id=7}: redlatch::lock: lock lost"), "{line}");
+    assert!(line.starts_with("INFO request{id=7}") && line.ends_with("close"), "{line}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_during_scoped_work_is_logged_in_span_of_caller_at_info_level_in_memory() {
+    let (output, _default) = Output::capture(Level::INFO, FmtSpan::NONE);
+    let manager = LockManager::in_memory();
+    let request = |key| manager.lock(key).ttl(secs(10)).max_hold(secs(10));
+    let set = manager.lock_all(["a", "b"]).ttl(secs(10)).max_hold(secs(10));
+    let election = manager.election("leader").ttl(secs(10));
+    let scopes = async {
+        tokio::join!(
+            request("run").run(async |_| pending::<()>().await),
+            request("once").run_once(secs(60), async |_| pending::<Result<(), ()>>().await),
+            set.run(async |_| pending::<()>().await),
+            election.lead(async |_| pending::<ControlFlow<()>>().await),
+        )
+    };
+    let mut scopes = pin!(scopes.instrument(tracing::info_span!("request", id = 7)));
+    timeout(secs(1), scopes.as_mut()).await.unwrap_err();
+    let leader = manager.inspect("leader").await.unwrap();
+    manager.release("leader", leader.owner_token().unwrap()).await.unwrap();
+    // The scopes are not polled, so the background task is the first to find the losses.
+    sleep(secs(10)).await;
+    let lines = output.lines();
+    let is_in_span =
+        |line: &String| line.starts_with("WARN request{id=7}: redlatch::lock: lock lost");
+    assert!(lines.len() == 5 && lines.iter().all(is_in_span), "{lines:#?}");
+}
+
+#[test]
+fn warnings_after_close_do_not_advise_close() {
+    let (output, _default) = Output::capture(Level::WARN, FmtSpan::NONE);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let server = Server::start();
+    let builder = LockManager::single(server.url()).node_timeout(MAX_WAIT).ttl(LONG_TTL);
+    let manager = builder.release_timeout(millis(50)).build().unwrap();
+    let live_guard = runtime.block_on(async {
+        let guards = (manager.lock("dropped").await.unwrap(), manager.lock("live").await.unwrap());
+        server.kill();
+        drop(guards.0);
+        assert_eq!(manager.close().await, 2);
+        guards.1
+    });
+    drop(runtime);
+    drop(live_guard);
+    let mut lines = output.lines();
+    lines.retain(|line| line.contains("the runtime ended"));
+    assert_eq!(lines.len(), 2, "{lines:#?}");
+    assert!(lines.iter().all(|line| !line.contains("await")), "{lines:#?}");
 }

@@ -319,3 +319,34 @@ fn counting_retry() -> (Arc<AtomicU32>, Retry) {
 }
 
 const NO_DRIFT: ClockDrift = ClockDrift::new(0.0, Duration::ZERO);
+
+#[tokio::test]
+async fn shortened_owner_token_is_named_as_cause_in_memory() {
+    let manager = LockManager::in_memory();
+    let guard = manager.lock("k").holder("web").await.unwrap();
+    let shortened = redlatch::OwnerToken::new(guard.owner_token().to_string()).unwrap();
+    let ticket =
+        redlatch::LockTicket::new("k", shortened.clone(), guard.fencing_token(), guard.ttl());
+    let released = manager.release("k", &shortened).await.unwrap_err();
+    for error in [released, manager.adopt(ticket).await.unwrap_err()] {
+        assert!(error.is_not_held() && error.to_string().contains("`as_str()`"), "{error}");
+    }
+    let other = manager.release("k", &redlatch::OwnerToken::random()).await.unwrap_err();
+    assert!(other.is_not_held() && !other.to_string().contains("as_str"), "{other}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn holder_and_retry_after_are_found_behind_timeout_and_retries_in_memory() {
+    let manager = LockManager::in_memory();
+    let _guard = manager.lock("k").holder("web").ttl(secs(60)).await.unwrap();
+    let retry = redlatch::Retry::jittered(millis(1), millis(1)).max_retries(1);
+    for error in [
+        manager.lock("k").try_acquire().await.unwrap_err(),
+        manager.lock("k").wait_timeout(secs(1)).await.unwrap_err(),
+        manager.lock("k").retry(retry).await.unwrap_err(),
+    ] {
+        assert_eq!(error.holder(), Some("web"), "{error}");
+        assert!((secs(58)..=secs(60)).contains(&error.retry_after().unwrap()), "{error}");
+    }
+    assert_eq!((Error::Closed.holder(), Error::Closed.retry_after()), (None, None));
+}

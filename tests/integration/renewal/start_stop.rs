@@ -197,3 +197,39 @@ async fn lock_is_renewed_while_caller_of_start_renewal_blocks_its_worker() {
         assert_eq!(job.await.unwrap(), Ok(true));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn set_is_renewed_from_start_until_stop() {
+    let (manager, _) = manager();
+    let set = manager.lock_all(["a", "b"]).await.unwrap();
+    set.start_renewal().unwrap();
+    sleep(secs(100)).await;
+    assert!(set.is_valid());
+    set.stop_renewal();
+    sleep(secs(31)).await;
+    assert!(set.into_guards().iter().all(|guard| !guard.is_valid()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_hold_of_set_limits_renewal_that_starts_later() {
+    let (manager, _) = manager();
+    let set = manager.lock_all(["a", "b"]).max_hold(secs(60)).await.unwrap();
+    set.start_renewal().unwrap();
+    sleep(secs(50)).await;
+    assert!(set.is_valid());
+    sleep(secs(11)).await;
+    assert!(set.into_guards().iter().all(|guard| !guard.is_valid()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_with_lost_lock_starts_no_renewal() {
+    let (manager, _) = manager();
+    let set = manager.lock_all(["a", "b"]).await.unwrap();
+    let status = manager.inspect("b").await.unwrap();
+    manager.release("b", status.owner_token().unwrap()).await.unwrap();
+    set.try_extend(secs(30)).await.unwrap_err();
+    let error = set.start_renewal().unwrap_err();
+    assert!(error.is_not_held() && error.key() == Some("b"), "{error}");
+    sleep(secs(31)).await;
+    assert!(!manager.inspect("a").await.unwrap().is_held());
+}
