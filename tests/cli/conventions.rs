@@ -140,7 +140,7 @@ async fn man_pages_have_usual_sections_with_one_entry_per_item() {
         let expected = "NAME SYNOPSIS DESCRIPTION OPTIONS \"GLOBAL OPTIONS\" \"EXIT STATUS\" \
                         ENVIRONMENT EXAMPLES \"SEE ALSO\"";
         assert_eq!(headings.join(" "), expected, "{args:?}");
-        page.assert_stdout(".TP\n\\fB69\\fR\ntoo few servers answered\n")
+        page.assert_stdout(".TP\n\\fB69\\fR\ntoo few servers are usable: ")
             .assert_stdout(".TP\n\\fBREDLATCH_NODES\\fR\n")
             .assert_stdout(".TP\n\\fBREDLATCH_TLS_KEY\\fR\n");
     }
@@ -160,7 +160,7 @@ async fn man_synopsis_shows_own_options_with_values() {
     };
     let text = synopsis(&["man", "run"]).await;
     assert!(text.contains("[--ttl TIME]") && text.contains("KEY [--] COMMAND..."), "{text}");
-    assert!(!text.contains("--nodes") && !text.contains("--pass-nodes"), "{text}");
+    assert!(!text.contains("--nodes") && text.contains("[--pass-nodes]"), "{text}");
     let text = synopsis(&["man"]).await;
     assert!(text.contains("\"redlatch inspect\"\n[OPTIONS] KEY\n"), "{text}");
 }

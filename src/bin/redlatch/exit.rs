@@ -29,9 +29,12 @@ const SIGNAL_BASE: u8 = 128;
 /// The table of exit codes in `--help`. A test checks that `docs/cli.md` has the same table.
 const DESCRIPTIONS: &[(u8, &str)] = &[
     (0, "success; run and lead exit with the command's own code, which can be any of these"),
-    (FREE, "inspect, break: the lock is free; leader: there is no leader"),
+    (FREE, "inspect, break: the lock is free, or KEY is a semaphore; leader: there is no leader"),
     (USAGE, "an option, URL or key is invalid, or confirmation needs a terminal; nothing was done"),
-    (UNAVAILABLE, "too few servers answered"),
+    (
+        UNAVAILABLE,
+        "too few servers are usable: down, wrong password, missing ACL permission, or quarantine",
+    ),
     (
         LOST,
         "run, lead: the lock was lost while the command ran; the command was terminated if possible",

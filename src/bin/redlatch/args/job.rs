@@ -23,18 +23,17 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 /// Run a command while holding a lock
 ///
 /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM, INT, HUP,
-/// QUIT, USR1 and USR2: see --forward-to. The exit code is the
-/// command's, or 128 + n if signal n killed it.
+/// QUIT, USR1 and USR2: see --forward-to. The exit code is the command's, or 128 + n if signal n killed it.
 ///
 /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
-/// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords, unless
-/// --hide-nodes is given.
+/// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords: see --hide-nodes and
+/// --pass-nodes.
 ///
 /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
 /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
-/// except daemons that have their own session and whose parent has exited (setsid -f). After a normal exit, only the processes left in its process group
-/// are terminated before the lock is released.
+/// except daemons that have their own session and whose parent has exited (setsid -f). After a normal exit, only the
+/// processes left in its process group are terminated before the lock is released.
 ///
 /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
 /// command. If redlatch is stopped with SIGSTOP, the command is not terminated in time, and only the fencing token
@@ -48,9 +47,8 @@ pub(crate) struct Run {
 
     /// Share the lock with other readers; a run without this option is a writer, and holds the lock alone
     ///
-    /// Each reader has its own TTL. A waiting writer keeps new readers out, also with --no-wait. Only a reader inside the
-    /// command of another reader goes first. A reader's fencing token is above those of earlier writers and
-    /// below those of later ones, but is neither unique nor ordered among readers.
+    /// A waiting writer keeps new readers out, also with --no-wait. Only a reader inside the command of another reader
+    /// goes first.
     #[arg(long, short, conflicts_with_all = ["permits", "once", "min_hold"])]
     pub(crate) shared: bool,
 
@@ -60,7 +58,8 @@ pub(crate) struct Run {
 
     /// Allow up to N holders at a time, 1 to 1024; all users of the lock must pass the same number
     ///
-    /// Each holder takes one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY contains its name.
+    /// Each holder takes one of the locks KEY#0, KEY#1 and so on. REDLATCH_KEY contains its name. A run without
+    /// --permits locks KEY itself, and does not exclude these holders.
     #[arg(long, value_name = "N", conflicts_with = "once")]
     pub(crate) permits: Option<usize>,
 
@@ -115,8 +114,8 @@ pub(crate) struct Run {
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
     /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. redlatch
-    /// warns if it skips a run with less than a tenth of the time left. If a
-    /// host crashes just after the command succeeds, the command can run twice.
+    /// warns if it skips a run with less than a tenth of the time left. If a host crashes just after the command
+    /// succeeds, the command can run twice.
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
     pub(crate) once: Option<Duration>,
 
@@ -145,8 +144,10 @@ pub(crate) struct JobArgs {
     #[arg(long)]
     hide_nodes: bool,
 
-    /// Also pass the URLs from --nodes-file to the command. Other URLs are passed unless --hide-nodes is given.
-    #[arg(long, hide = true)]
+    /// Pass the URLs from --nodes-file to the command in REDLATCH_NODES, including their passwords
+    ///
+    /// URLs from other sources are passed by default. --hide-nodes overrides this option.
+    #[arg(long)]
     pass_nodes: bool,
 
     /// The command and its arguments; a -- before it is optional

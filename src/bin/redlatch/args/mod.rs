@@ -94,7 +94,7 @@ pub(crate) struct Options {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Print only errors and warnings; the exit code reports the result
+    /// Print only errors and warnings
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
 
@@ -144,14 +144,17 @@ pub(crate) enum Task {
     },
     /// Show who holds a lock, and until when
     ///
-    /// The exit code is 0 if the lock is held, and 1 if it is free. A holder is shown by its name: hostname and process
-    /// ID if `redlatch` holds the lock. If it has no name, the start of its owner token is shown. The fencing token is
-    /// a plain number without a unit; a later holder has a higher one. A shared lock is shown with its readers.
+    /// The exit code is 0 if the lock is held or marked as done, and 1 if it is free. For a semaphore, it shows the
+    /// permits that are taken, and the exit code is 1 even if all are.
+    ///
+    /// A holder is shown by its name: hostname and process ID if `redlatch` holds the lock. If it has no name, the
+    /// start of its owner token is shown. The fencing token is a plain number without a unit; a later holder has a
+    /// higher one. A shared lock is shown with its readers.
     Inspect {
         /// Name of the lock
         key: String,
     },
-    /// List the locks that are held
+    /// List the locks that are held, kept by --min-hold or marked as done
     ///
     /// Iterates over the keys of all servers with SCAN, which does not block them, and shows the locks that a majority
     /// agrees on. The Redis user needs the ACL permissions +scan and +getrange. A lock of another library is shown if
@@ -224,7 +227,9 @@ pub(crate) enum Task {
     Doctor,
     /// Print completions for a shell
     ///
-    /// For bash: redlatch completions bash > ~/.local/share/bash-completion/completions/redlatch
+    /// For bash, create the directory: mkdir -p ~/.local/share/bash-completion/completions
+    ///
+    /// Then run: redlatch completions bash > ~/.local/share/bash-completion/completions/redlatch
     Completions {
         shell: Shell,
     },
