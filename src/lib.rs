@@ -40,24 +40,14 @@
 //!
 //! # The guide
 //!
-//! | page | read it |
-//! |---|---|
-//! | [Using locks](guide::using) | to acquire, renew, wait for and release locks |
-//! | [Recipes](guide::recipes) | for cron jobs, leader election, worker pools, payments |
-//! | [Choosing](guide::choosing) | before you decide on a lock, its TTL, and one server or several |
-//! | [Correctness](guide::correctness), [promises](guide::promises) | before you protect something that two writers would corrupt |
-//! | [Configuration](guide::configuration) | for URLs, Cluster, Sentinel and every setting |
-//! | [Operations](guide::operations) | before you go live, before an upgrade, and when a server is lost |
-//! | [Errors](guide::errors), [troubleshooting](guide::troubleshooting) | when something fails |
-//! | [Testing](guide::testing) | to test that your service stops when it loses its lock |
-//! | [Moving](guide::moving) | if you come from rslock, redsync, redlock or Redisson |
-//! | [How it works](guide::how_it_works) | to know what happens between an acquire and a release |
-//! | [The command](guide::cli) | to run cron jobs, deployments and services under a lock from a shell |
+//! Start with [Using locks](guide::using). The [guide] lists all pages, including recipes, configuration, operations and
+//! the `redlatch` command.
 //!
 //! # The main types
 //!
 //! 1. [`LockManager`] connects to the nodes. Create one with [`single`](LockManager::single) or
-//!    [`quorum`](LockManager::quorum), and clone it. Specify each node as a URL, or as a [`Node`] for more settings.
+//!    [`quorum`](LockManager::quorum), and clone it. Specify each node as a URL, a `deadpool_redis`
+//!    [pool](guide::configuration#nodes), or a [`Node`] for more settings.
 //! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it.
 //!    With [`shared`](LockRequest::shared), several readers can hold the lock together. Send the request with
 //!    [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or [`run`](LockRequest::run).
@@ -74,7 +64,7 @@
 //! # Features
 //!
 //! `deadpool` is on by default. The others are `cluster`, `sentinel`, `tls-rustls`, `tls-native-tls`, `metrics`,
-//! `serde`, `test-util` and `cli`: see [what each adds](guide::configuration#features).
+//! `metrics-025`, `serde`, `test-util` and `cli`: see [what each adds](guide::configuration#features).
 //!
 //! redlatch needs tokio, and Redis 6.2 or later or Valkey.
 

@@ -7,9 +7,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// These pages are not chapters of the rustdoc, which links to them in the repository.
-const CONTRIBUTOR_PAGES: [&str; 3] = ["ARCHITECTURE.md", "proofs.md", "stored-format.md"];
-
 #[test]
 fn every_chapter_is_in_rustdoc_and_table_of_contents() {
     let (code, contents) =
@@ -25,25 +22,28 @@ fn every_chapter_is_in_rustdoc_and_table_of_contents() {
 #[test]
 fn every_link_between_chapters_works_in_rustdoc() {
     let code = read(&root().join("src/guide.rs"));
+    let chapters = pages().into_iter().filter(|page| !page.ends_with("README.md"));
     let mut count = 0;
-    for page in pages().iter().filter(|page| page.parent() == Some(&root().join("docs"))) {
-        if page.ends_with("README.md") || CONTRIBUTOR_PAGES.iter().any(|name| page.ends_with(name))
-        {
-            continue;
+    for page in chapters.chain([root().join("CHANGELOG.md")]) {
+        let text = read(&page);
+        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let works = target.starts_with('#') || target.starts_with("http");
+            assert!(works, "{}: define the link to {target} at the end", page.display());
         }
-        let text = read(page);
-        assert!(!text.contains(".md)"), "{}: define links at the end", page.display());
         let definitions = text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "));
-        for (label, target) in definitions.filter(|(_, target)| !target.starts_with("images/")) {
-            let is_contributor_page = CONTRIBUTOR_PAGES.iter().any(|name| target.starts_with(name));
-            let rustdoc_target = match target.split_once(".md") {
-                _ if target.starts_with("https:") => continue,
-                Some((chapter, anchor)) if !chapter.contains('/') && !is_contributor_page => {
-                    format!("crate::guide::{}{anchor}\\n", chapter.replace('-', "_"))
+        for (label, target) in definitions {
+            if target.starts_with("images/") || target.starts_with("https:") {
+                continue;
+            }
+            let target = target.trim_start_matches("docs/").replace("../CHANGELOG", "CHANGELOG");
+            let chapter = match target.split_once(".md") {
+                Some((file, anchor)) if !file.contains('/') => {
+                    format!("{}{anchor}\\n", file.to_lowercase().replace('-', "_"))
                 }
-                _ => "https:".to_owned(),
+                // The target is not part of the guide, so any chapter may replace it.
+                _ => String::new(),
             };
-            let link = format!("[{label}]: {rustdoc_target}");
+            let link = format!("[{label}]: crate::guide::{chapter}");
             assert!(code.contains(&link), "{}: guide.rs lacks {link}", page.display());
             count += 1;
         }
