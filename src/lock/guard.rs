@@ -402,12 +402,12 @@ impl LockGuard {
         WarnBefore::new(std::iter::once(&**self.claim()), early)
     }
 
-    /// Releases the lock. `Ok` means that the lock was still yours.
+    /// Releases the lock. `Ok` means that a majority of the nodes still had its key, which can be shortly after
+    /// [`lost`](Self::lost) has resolved, because the key expires slightly later than the guard.
     ///
     /// This method stops any auto-renewal, then waits for a majority of nodes to confirm the release, up to the
     /// manager's [`release_timeout`](crate::LockManagerBuilder::release_timeout). After that timeout, the background
-    /// task keeps retrying until the TTL is over. The release can succeed shortly after the lock's validity has ended,
-    /// because the key expires slightly later on the nodes.
+    /// task keeps retrying until the TTL is over.
     ///
     /// # Cancel safety
     ///
