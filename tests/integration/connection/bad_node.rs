@@ -63,18 +63,20 @@ fn pool(url: String) -> Node {
 async fn locks_released_before_slow_node_has_room_are_never_sent_to_it() {
     for third_node in [native, pool] {
         let setup = Setup::start(third_node).await;
-        setup.proxy.hold_requests();
-        // After 5 s of silence, the manager would check the connection and replace it.
+        // No timeout may elapse. After 5 s of silence, for example, the manager would replace the connection.
         let held = with_frozen_clock(async {
+            setup.manager.ping().await;
+            setup.proxy.hold_requests();
             setup.cycle(32, MAX_IN_FLIGHT / 16).await;
-            setup.manager.lock("held").await.unwrap()
+            let held = setup.manager.lock("held").await.unwrap();
+            setup.proxy.heal();
+            // The node receives its commands in order, so it has run all others when it replies to this one.
+            setup.manager.ping().await;
+            held
         })
         .await;
-        setup.proxy.heal();
 
-        // The node receives its commands in order, so the lock that is still held comes last.
         let slow = &setup.servers[2];
-        eventually("the held lock arrives", async || slow.get("held").is_some()).await;
         assert_eq!(slow.lock_keys(), ["held"]);
         // The acquires that were in flight, and their releases. Without shedding there would be twice as many.
         assert!(slow.script_calls() <= 2 * MAX_IN_FLIGHT + 1, "{}", slow.script_calls());

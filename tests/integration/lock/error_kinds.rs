@@ -339,7 +339,7 @@ async fn shortened_owner_token_is_named_as_cause_in_memory() {
 async fn holder_and_retry_after_are_found_behind_timeout_and_retries_in_memory() {
     let manager = LockManager::in_memory();
     let _guard = manager.lock("k").holder("web").ttl(secs(60)).await.unwrap();
-    let retry = redlatch::Retry::jittered(millis(1), millis(1)).max_retries(1);
+    let retry = Retry::jittered(millis(1), millis(1)).max_retries(1);
     for error in [
         manager.lock("k").try_acquire().await.unwrap_err(),
         manager.lock("k").wait_timeout(secs(1)).await.unwrap_err(),
