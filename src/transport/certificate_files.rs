@@ -7,11 +7,14 @@ use std::sync::Mutex;
 
 use redis::{ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, TlsCertificates};
 use rustls::{
-    ClientConfig, RootCertStore,
+    RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
-use super::{auth::AuthConfig, tls_provider::has_provider};
+use super::{
+    auth::AuthConfig,
+    tls_provider::{config_builder, has_provider},
+};
 use crate::rt::lock;
 
 /// Overwrites the certificates that come from files with the files' contents. An error must not quote them.
@@ -80,6 +83,6 @@ fn validate(certificates: &TlsCertificates) -> Result<(), String> {
 fn is_key_pair(client: &ClientTlsConfig) -> bool {
     let Ok(key) = PrivateKeyDer::from_pem_slice(&client.client_key) else { return false };
     let chain = CertificateDer::pem_slice_iter(&client.client_cert).flatten().collect();
-    let config = ClientConfig::builder().with_root_certificates(RootCertStore::empty());
+    let config = config_builder().with_root_certificates(RootCertStore::empty());
     config.with_client_auth_cert(chain, key).is_ok()
 }

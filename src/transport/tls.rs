@@ -40,7 +40,7 @@ fn build_config(certificates: &TlsCertificates) -> Option<ClientConfig> {
         None => rustls_native_certs::load_native_certs().certs,
     };
     roots.add_parsable_certificates(trusted_certs);
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = super::tls_provider::config_builder().with_root_certificates(roots);
     let Some(identity) = client_tls else { return Some(config.with_no_client_auth()) };
     let chain =
         CertificateDer::pem_slice_iter(&identity.client_cert).collect::<Result<_, _>>().ok()?;

@@ -42,7 +42,6 @@ pub(crate) fn dispatch(cli: Cli, reporter: &Reporter) -> u8 {
 /// Runs a subcommand that needs the servers. A single-threaded runtime is enough, because nothing here blocks it.
 fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
     let _forwarding = library_log::forward_to(reporter);
-    let _installed = rustls::crypto::ring::default_provider().install_default();
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let code = runtime.block_on(async {
