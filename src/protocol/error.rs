@@ -47,6 +47,13 @@ const PERMANENT_MESSAGES: [&str; 8] = [
     "db index is out of range",
     "select is not allowed in cluster mode",
 ];
+/// Lowercase parts of the messages with which servers and proxies reject a password.
+const REJECTED_PASSWORD_MESSAGES: [&str; 4] = [
+    "wrongpass",
+    "invalid password",
+    "invalid username-password",
+    "without any password configured",
+];
 /// Lowercase parts of the messages for a certificate that the client or the server rejected, which is permanent too.
 /// All TLS alerts for this contain the word "certificate", except for the "unknown CA" alert, which has two spellings.
 const CERTIFICATE_MESSAGES: [&str; 3] = ["certificate", "unknownca", "unknown ca"];
@@ -168,6 +175,7 @@ impl From<RedisError> for Failure {
         if let Some(reason) = describe_tls_error(&error) {
             return Self::Tls(reason);
         }
+        let error = normalize_auth_error(error);
         let redacted = error.detail().and_then(|detail| detail.split_once(ECHOED_ARGS_MARKER));
         let redacted = redacted.map(|(redacted, _)| (error.kind(), "", redacted.to_owned()));
         Self::Redis(redacted.map_or(error, RedisError::from))
@@ -261,6 +269,28 @@ impl Failure {
             Self::Withdrawn | Self::Quarantined(_) | Self::SameServer { .. } | Self::NoRuntime
         )
     }
+}
+
+/// Gives a rejected password the same kind and description on every version of redis-rs, and on native connections.
+///
+/// Early 1.8 releases return that description and discard the server's reply. Later ones return only the reply, and for
+/// a cluster only its text, inside an I/O error.
+fn normalize_auth_error(error: RedisError) -> RedisError {
+    let reply = match (error.kind(), error.code(), error.detail().unwrap_or_default()) {
+        (ErrorKind::AuthenticationFailed, Some(code), detail)
+            if code == "WRONGPASS" || detail.contains("password") =>
+        {
+            format!("{code} {detail}")
+        }
+        (ErrorKind::Io, _, detail)
+            if message_contains(&error, &REJECTED_PASSWORD_MESSAGES)
+                && !message_contains(&error, &[PROVIDER_FAILED, LOOKUP_FAILED]) =>
+        {
+            detail.to_owned()
+        }
+        _ => return error,
+    };
+    (ErrorKind::AuthenticationFailed, "Password authentication failed", reply).into()
 }
 
 fn describe(error: &RedisError) -> &dyn Display {

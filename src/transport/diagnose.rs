@@ -183,8 +183,8 @@ fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-/// Finds out why `AUTH` failed. redis-rs returns the same error for a wrong password, for a server that has no
-/// password, and for a server that rejects all clients.
+/// Finds out why `AUTH` failed. The error has the same kind for a wrong password, for a server that has no password,
+/// and for a server that rejects all clients.
 async fn explain_auth_failure(info: &ConnectionInfo) -> Option<Failure> {
     let user = info.redis_settings().username();
     let is_default_user = user.is_none_or(|user| user == DEFAULT_USER);

@@ -141,7 +141,7 @@ fn is_username_unsupported(error: &RedisError) -> bool {
     error.detail().is_some_and(|detail| detail.contains("wrong number of arguments for 'auth'"))
 }
 
-/// Maps a rejected password to `AuthenticationFailed`, as redis-rs does. `ConnectDiagnoser` matches on that kind.
+/// Maps a rejected password to `AuthenticationFailed`, the kind that redis-rs uses. `ConnectDiagnoser` matches on it.
 fn map_auth_error(error: RedisError) -> RedisError {
     if !error.to_string().contains("password") {
         return error;

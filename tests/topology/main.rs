@@ -27,6 +27,7 @@ mod cluster;
 mod cluster_fixture;
 mod connections;
 mod contention;
+mod error_texts;
 mod failover;
 mod lookups;
 mod notices;
