@@ -36,7 +36,7 @@ use super::DISCOVERY_TIMEOUT;
 #[cfg(feature = "tls-rustls")]
 use super::certificate_files::CertificateFiles;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-use super::{standalone::connect_tcp, tls::tls_handshake};
+use super::tls;
 use crate::{protocol::error::Failure, rt::lock, targets};
 
 #[cfg(feature = "tls-rustls")]
@@ -108,14 +108,24 @@ impl AuthConfig {
             // The certificates are in the caller's own `Client`, which does not expose them.
             return None;
         }
-        let stream = connect_tcp(host, *port, info.tcp_settings()).await.ok()?;
-        tls_handshake(stream, host, certificates).await
+        tls::connect(host, *port, info.tcp_settings(), certificates).await
     }
 
     #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
     #[expect(clippy::unused_async, reason = "matches the signature of the rustls version")]
     pub(super) async fn connect_tls(&self, _: &redis::ConnectionInfo) -> Option<DuplexStream> {
         None
+    }
+
+    /// Whether the node has CA certificates that replace the system's trust store.
+    #[cfg(all(feature = "cluster", feature = "tls-rustls"))]
+    pub(super) fn has_ca(&self) -> bool {
+        self.certificates.as_ref().is_some_and(|certificates| certificates.root_cert.is_some())
+    }
+
+    #[cfg(all(feature = "cluster", not(feature = "tls-rustls")))]
+    pub(super) const fn has_ca(&self) -> bool {
+        false
     }
 
     /// Makes new connections call `read`, which overwrites the certificates that come from files.

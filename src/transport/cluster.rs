@@ -33,7 +33,7 @@ use super::{
     dns, is_tls,
     redis_rs::RawConnection,
     standalone::{self, Address, tcp_settings},
-    url,
+    trust_store, url,
 };
 use crate::{
     protocol::error::Failure,
@@ -122,7 +122,12 @@ impl Cluster {
             Some(provider) => Some(provider.fetch_and_cache().await?),
             None => None,
         };
-        let resolver = GatedResolver::new(self.auth.clone());
+        let uses_trust_store = is_tls(&self.servers[0]) && !self.auth.has_ca();
+        if uses_trust_store {
+            // redis-rs reports at most one server's error, so a rejected certificate can go unnoticed.
+            trust_store::invalidate();
+        }
+        let resolver = GatedResolver::new(self.auth.clone(), uses_trust_store);
         let config = ClusterConfig::new()
             .set_connection_timeout(node_timeout)
             .set_response_timeout(node_timeout.saturating_mul(2))
@@ -247,7 +252,8 @@ async fn reaches_any_server(connection: &mut ClusterConnection, resolver: &Gated
 /// A DNS hook that records, blocks or rate-limits the connects of one cluster connection.
 ///
 /// redis-rs reconnects to a server with the certificates that the connection was opened with. If their files have
-/// changed since, the hook rejects the connect, and has the whole connection replaced.
+/// changed since, the hook rejects the connect, and has the whole connection replaced. redis-rs does not report why a
+/// reconnect failed, so the hook also makes each reconnect read the system's trust store.
 #[derive(Clone)]
 struct GatedResolver(Arc<ResolverInner>);
 
@@ -256,6 +262,8 @@ struct ResolverInner {
     state: Mutex<GateState>,
     rejected: Notify,
     auth: AuthConfig,
+    /// Whether the servers' certificates are verified against the system's trust store.
+    uses_trust_store: bool,
     /// Notified when the certificates in `auth` turn out to have been renewed.
     outdated: Notify,
 }
@@ -276,8 +284,8 @@ impl Default for GateState {
 }
 
 impl GatedResolver {
-    fn new(auth: AuthConfig) -> Self {
-        Self(Arc::new(ResolverInner { auth, ..ResolverInner::default() }))
+    fn new(auth: AuthConfig, uses_trust_store: bool) -> Self {
+        Self(Arc::new(ResolverInner { auth, uses_trust_store, ..ResolverInner::default() }))
     }
 
     /// Whether the certificates are still those in the files. If not, requests that the connection be replaced.
@@ -287,6 +295,14 @@ impl GatedResolver {
             self.0.outdated.notify_one();
         }
         is_current
+    }
+
+    /// Makes a reconnect read the trust store. The connects of the initial discovery share one read.
+    fn refresh_trust_store(&self) {
+        let is_reconnect = matches!(*lock(&self.0.state), GateState::RateLimited(_));
+        if is_reconnect && self.0.uses_trust_store {
+            trust_store::invalidate();
+        }
     }
 
     /// Returns the addresses resolved so far, and rejects all connects until [`open`](Self::open) is called.
@@ -336,6 +352,7 @@ impl AsyncDNSResolver for GatedResolver {
                 sleep(REJECT_DELAY).await;
                 return Err(io::Error::from(io::ErrorKind::NotConnected).into());
             }
+            self.refresh_trust_store();
             dns::Resolver.resolve(host, port).await
         }
         .boxed()

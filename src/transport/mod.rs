@@ -23,6 +23,7 @@ mod standalone;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 mod tls;
 pub(crate) mod tls_provider;
+mod trust_store;
 pub(crate) mod url;
 
 #[cfg(test)]
@@ -439,6 +440,8 @@ impl Connector {
             Self::SentinelPool(pool) => return sentinel_pool::connect(pool).await,
             #[cfg(all(feature = "cluster", feature = "deadpool"))]
             Self::ClusterPool(pool) => {
+                // redis-rs does not report a rejected certificate if it reaches another server.
+                trust_store::invalidate();
                 let created = deadpool::managed::Manager::create(pool.manager()).await;
                 Ok(RawConnection::from_cluster(created?))
             }

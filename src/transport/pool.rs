@@ -6,7 +6,7 @@ use deadpool::managed::Manager;
 use deadpool_redis::Pool;
 use redis::{RedisError, aio::MultiplexedConnection};
 
-use super::url;
+use super::{trust_store, url};
 use crate::protocol::error::Failure;
 
 /// Stands in for an infinite response timeout. It is so long that our own timeout always expires first.
@@ -18,7 +18,7 @@ pub(super) async fn open_connection<M>(manager: &M) -> Result<MultiplexedConnect
 where
     M: Manager<Type = MultiplexedConnection, Error = RedisError>,
 {
-    let mut connection = manager.create().await?;
+    let mut connection = trust_store::connect_with_reload(|| manager.create()).await?;
     connection.set_response_timeout(NO_TIMEOUT);
     Ok(connection)
 }

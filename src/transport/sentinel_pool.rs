@@ -11,7 +11,7 @@ use deadpool_redis::sentinel::Pool;
 use redis::{InfoDict, aio::MultiplexedConnection, cmd};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Connected, DISCOVERY_TIMEOUT, pool, redis_rs::RawConnection};
+use super::{Connected, DISCOVERY_TIMEOUT, pool, redis_rs::RawConnection, trust_store};
 use crate::protocol::error::Failure;
 
 /// How often the connected master's number of replicas is read.
@@ -22,6 +22,8 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 const FAILOVER_WINDOW: Duration = Duration::from_secs(15);
 
 pub(super) async fn connect(pool: &Pool) -> Result<Connected, Failure> {
+    // redis-rs reports the error of only one Sentinel, so a rejected certificate can go unnoticed.
+    trust_store::invalidate();
     let master = pool::open_connection(pool.manager()).await?;
     let failover_watch = Box::pin(wait_for_failover(pool.clone(), master.clone()));
     Ok(Connected {
@@ -63,7 +65,9 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
 
 /// The replication ID that the pool's current master had before its promotion.
 async fn previous_replication_id(pool: &Pool) -> Option<String> {
-    let mut master = pool.manager().create().await.ok()?;
+    // The cause may be a rejected certificate, so the next lookup reads the trust store again.
+    let mut master =
+        pool.manager().create().await.inspect_err(|_| trust_store::invalidate()).ok()?;
     replication_info(&mut master).await?.get("master_replid2")
 }
 

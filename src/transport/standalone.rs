@@ -26,6 +26,7 @@ use super::{
     dns,
     handshake::NativeStream,
     redis_rs::RawConnection,
+    trust_store,
 };
 use crate::protocol::error::Failure;
 
@@ -76,10 +77,16 @@ async fn open(
         return connected.map(RawConnection::Native);
     }
     let config = build_config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
-    client
-        .get_multiplexed_async_connection_with_config(&config)
+    connect_redis_rs(client, &config).await.map(RawConnection::from_server)
+}
+
+/// Opens a connection through redis-rs.
+pub(super) async fn connect_redis_rs(
+    client: &Client,
+    config: &AsyncConnectionConfig,
+) -> RedisResult<MultiplexedConnection> {
+    trust_store::connect_with_reload(|| client.get_multiplexed_async_connection_with_config(config))
         .await
-        .map(RawConnection::from_server)
 }
 
 /// Opens a RESP3 connection that passes push messages to `on_push`.
@@ -91,7 +98,7 @@ pub(super) async fn connect_for_pushes(
     let use_resp3 = |settings: RedisConnectionInfo| settings.set_protocol(ProtocolVersion::RESP3);
     let client = Client::open(with_settings(info.clone(), use_resp3))?;
     let config = build_config(credentials_adapter).set_push_sender(on_push);
-    Ok(client.get_multiplexed_async_connection_with_config(&config).await?)
+    Ok(connect_redis_rs(&client, &config).await?)
 }
 
 /// A host and port, as announced by a cluster or a Sentinel.

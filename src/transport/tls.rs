@@ -1,46 +1,90 @@
 //! TLS with rustls for native connections, which are those that do not go through redis-rs.
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    io,
+    sync::{Arc, Mutex},
+};
 
-use redis::TlsCertificates;
+use redis::{TlsCertificates, io::tcp::TcpSettings};
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig, ConfigBuilder, RootCertStore,
+    client::WantsClientCert,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// The configuration that uses the system trust store and no client certificate. It is built once and shared.
-static SYSTEM_CONFIG: LazyLock<Option<Arc<ClientConfig>>> = LazyLock::new(|| {
-    let empty = TlsCertificates { client_tls: None, root_cert: None };
-    build_config(&empty).map(Arc::new)
-});
+use super::{standalone::connect_tcp, tls_provider::config_builder};
+use crate::rt::lock;
 
-/// Performs the TLS handshake and verifies the server's certificate for `host`. Returns `None` on any failure; the
-/// caller then retries through redis-rs, which reports the cause.
-pub(super) async fn tls_handshake(
-    stream: TcpStream,
+/// The system's trust store as it was last read. All connections without certificates of their own share it.
+static SYSTEM_TRUST: Mutex<Option<SystemTrust>> = Mutex::new(None);
+
+struct SystemTrust {
+    roots: Vec<CertificateDer<'static>>,
+    /// Trusts `roots`, and has no client certificate.
+    config: Arc<ClientConfig>,
+}
+
+/// Opens a TLS stream and verifies the server's certificate for `host`. Returns `None` on any failure; the caller then
+/// retries through redis-rs, which reports the cause.
+pub(super) async fn connect(
     host: &str,
+    port: u16,
+    settings: &TcpSettings,
     certificates: Option<&TlsCertificates>,
 ) -> Option<TlsStream<TcpStream>> {
-    let config = match certificates {
-        Some(certificates) => Arc::new(build_config(certificates)?),
-        None => SYSTEM_CONFIG.clone()?,
+    let name = &ServerName::try_from(host.to_owned()).ok()?;
+    let connect_with = |config: Arc<ClientConfig>| async move {
+        let stream = connect_tcp(host, port, settings).await?;
+        TlsConnector::from(config).connect(name.clone(), stream).await
     };
-    let host = ServerName::try_from(host.to_owned()).ok()?;
-    TlsConnector::from(config).connect(host, stream).await.ok()
+    if let Some(certificates) = certificates {
+        return connect_with(Arc::new(build_config(certificates)?)).await.ok();
+    }
+    let cached = lock(&SYSTEM_TRUST).as_ref().map(|trust| trust.config.clone());
+    let config = cached.unwrap_or_else(read_system_config);
+    match connect_with(config.clone()).await {
+        Err(error) if is_rejected_certificate(&error) => {}
+        result => return result.ok(),
+    }
+    // The server's CA may have been added to the store since it was read.
+    let current = Some(read_system_config()).filter(|current| !Arc::ptr_eq(current, &config))?;
+    connect_with(current).await.ok()
+}
+
+fn is_rejected_certificate(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+}
+
+/// Reads the system's trust store. Returns the same `Arc` as before if the store is unchanged, or has become unreadable.
+fn read_system_config() -> Arc<ClientConfig> {
+    let roots = rustls_native_certs::load_native_certs().certs;
+    let mut cached = lock(&SYSTEM_TRUST);
+    let unchanged = cached.take().filter(|trust| roots.is_empty() || trust.roots == roots);
+    let trust = unchanged.unwrap_or_else(|| {
+        let config = Arc::new(builder_with_roots(roots.clone()).with_no_client_auth());
+        SystemTrust { roots, config }
+    });
+    cached.insert(trust).config.clone()
+}
+
+fn builder_with_roots(
+    roots: Vec<CertificateDer<'_>>,
+) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(roots);
+    config_builder().with_root_certificates(store)
 }
 
 /// Builds the rustls configuration. Returns `None` if a certificate or the key is invalid.
 fn build_config(certificates: &TlsCertificates) -> Option<ClientConfig> {
     let TlsCertificates { client_tls, root_cert } = certificates;
-    let mut roots = RootCertStore::empty();
-    let trusted_certs = match root_cert {
+    let config = builder_with_roots(match root_cert {
         Some(pem) => CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?,
         None => rustls_native_certs::load_native_certs().certs,
-    };
-    roots.add_parsable_certificates(trusted_certs);
-    let config = super::tls_provider::config_builder().with_root_certificates(roots);
+    });
     let Some(identity) = client_tls else { return Some(config.with_no_client_auth()) };
     let chain =
         CertificateDer::pem_slice_iter(&identity.client_cert).collect::<Result<_, _>>().ok()?;

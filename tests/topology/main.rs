@@ -41,3 +41,5 @@ mod sentinel_fixture;
 mod standalone;
 #[cfg(feature = "cli")]
 mod tls;
+#[cfg(feature = "cli")]
+mod trust_store;

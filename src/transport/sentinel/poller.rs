@@ -136,7 +136,7 @@ impl SentinelClient {
             None => info,
         };
         let (client, config) = (Client::open(info)?, standalone::build_config(None));
-        self.query(client.get_multiplexed_async_connection_with_config(&config).await?).await
+        self.query(standalone::connect_redis_rs(&client, &config).await?).await
     }
 
     /// Reads the master's address and epoch. On success, keeps `connection` for the next poll.

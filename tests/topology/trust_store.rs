@@ -1,0 +1,179 @@
+//! A CA that is added to the system's trust store while the process runs applies to later connections.
+
+use std::{env, fs, io, process::Command, thread};
+
+use redlatch::deadpool_redis::{Config, Runtime};
+use redlatch::{Credentials, LockManager, Node};
+
+use crate::certificate::{Certificate, tls_address};
+use crate::cluster_fixture::{self, Cluster};
+use crate::sentinel_fixture::MASTER_NAME;
+use crate::support::{Server, eventually, secs, with_timeout};
+
+/// Set in the child process that runs a test.
+const CHILD_MARKER: &str = "TRUST_STORE_TEST_CHILD";
+
+/// The trust store of this process, and the certificate that the servers start with.
+struct TrustStore {
+    file: String,
+    first: Certificate,
+}
+
+impl TrustStore {
+    /// The trust store is global to a process, so this runs the calling test again in a child process that has its own.
+    /// Returns `None` in the parent once the child has passed, and if the server was built without TLS.
+    fn in_child_process() -> Option<Self> {
+        if env::var_os(CHILD_MARKER).is_some() {
+            let (file, first) = (env::var("SSL_CERT_FILE").unwrap(), Certificate::for_servers()?);
+            fs::copy(&first.cert, &file).unwrap();
+            return Some(Self { file, first });
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let output = Command::new(env::current_exe().unwrap())
+            .args(["--exact", thread::current().name().unwrap(), "--nocapture"])
+            .env(CHILD_MARKER, "1")
+            .env("SSL_CERT_FILE", file.path())
+            .env_remove("SSL_CERT_DIR")
+            .output()
+            .unwrap();
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
+        assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}{stderr}");
+        None
+    }
+
+    fn start_server(&self) -> Server {
+        Server::start_with(&[&self.first.args()[..], &["--tls-auth-clients", "no"]].concat())
+    }
+
+    fn start_cluster(&self, masters: usize) -> Cluster {
+        let cluster = Cluster::with_tls(masters, &self.first);
+        for server in &cluster.servers {
+            server.command(&["CONFIG", "SET", "tls-auth-clients", "no"]);
+        }
+        cluster
+    }
+
+    /// Generates a certificate and adds it to the store. Its issuer has the same name as that of the first.
+    fn add_certificate(&self) -> Certificate {
+        let second = Certificate::new();
+        let [first_pem, second_pem] = [&self.first, &second].map(|it| it.read_pems()[0].clone());
+        fs::write(&self.file, first_pem + &second_pem).unwrap();
+        second
+    }
+
+    /// Switches `server` to a newly trusted certificate, and closes its connections.
+    fn rotate(&self, server: &Server) {
+        let second = self.add_certificate();
+        // Redis 6 changes one setting at a time, and the key must match after each.
+        fs::copy(&second.key, &self.first.key).unwrap();
+        server.command(&["CONFIG", "SET", "tls-cert-file", &second.cert]);
+        server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+        server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    }
+}
+
+fn url(server: &Server) -> String {
+    format!("rediss://{}", tls_address(server))
+}
+
+fn manager(node: impl Into<Node>) -> LockManager {
+    LockManager::single(node.into()).node_timeout(secs(5)).build().unwrap()
+}
+
+/// Waits until an acquire succeeds. No error on the way may be permanent.
+async fn assert_acquires(manager: &LockManager, key: &str) {
+    let request = manager.lock(key).ttl(secs(10)).wait_timeout(secs(25));
+    drop(with_timeout(request.acquire()).await.unwrap());
+}
+
+async fn assert_survives_rotation(store: &TrustStore, server: &Server, node: impl Into<Node>) {
+    let manager = manager(node);
+    assert_acquires(&manager, "before").await;
+    store.rotate(server);
+    assert_acquires(&manager, "after").await;
+}
+
+#[tokio::test]
+async fn native_and_notice_connections_trust_added_ca() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let server = store.start_server();
+    let manager = manager(Node::open(url(&server)).unwrap());
+    server.foreign_lock("foreign", "other", secs(600));
+    let _waiter = tokio::spawn(manager.lock("foreign").acquire());
+    let has_subscriber = async || !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty();
+    eventually("the waiter subscribes", has_subscriber).await;
+    let held = with_timeout(manager.lock("held").ttl(secs(600)).acquire()).await.unwrap();
+
+    store.rotate(&server);
+    assert_acquires(&manager, "after").await;
+    with_timeout(held.release()).await.unwrap();
+    eventually("the waiter subscribes again", has_subscriber).await;
+    if server.version() >= (7, 2) {
+        let clients: String = server.query(&["CLIENT", "LIST"]);
+        assert!(clients.contains("lib-name=redlatch"), "no native connection: {clients}");
+    }
+}
+
+#[tokio::test]
+async fn connection_with_credentials_provider_trusts_added_ca() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let server = store.start_server();
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
+    let provider = async || Ok::<_, io::Error>(Credentials::new("ann", "right"));
+    let node = Node::open(url(&server)).unwrap().with_credentials(provider);
+    assert_survives_rotation(&store, &server, node).await;
+}
+
+#[tokio::test]
+async fn pool_trusts_added_ca() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let server = store.start_server();
+    let pool = Config::from_url(url(&server)).create_pool(Some(Runtime::Tokio1)).unwrap();
+    assert_survives_rotation(&store, &server, pool).await;
+}
+
+/// The other server stays connected, so redis-rs reconnects by itself and reports no certificate error.
+#[tokio::test]
+async fn cluster_trusts_added_ca_of_one_server() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let cluster = store.start_cluster(2);
+    let seed = tls_address(&cluster.servers[0]);
+    let manager = manager(Node::open(format!("rediss-cluster://{seed}")).unwrap());
+    assert_acquires(&manager, "before").await;
+    store.rotate(&cluster.servers[1]);
+    for key in cluster.keys() {
+        assert_acquires(&manager, &key).await;
+    }
+}
+
+#[tokio::test]
+async fn new_connection_of_cluster_pool_trusts_added_ca() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let cluster = store.start_cluster(1);
+    let pool = cluster_fixture::pool(vec![url(&cluster.servers[0])]);
+    assert_acquires(&manager(pool.clone()), "before").await;
+    store.rotate(&cluster.servers[0]);
+    assert_acquires(&manager(pool), "after").await;
+}
+
+#[tokio::test]
+async fn sentinel_poller_trusts_added_ca() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let master = store.start_server();
+    let args = store.first.args().join(" ").replace(" --", "\n");
+    let sentinel = Server::start_sentinel(&format!(
+        "{}\ntls-auth-clients no\ntls-replication yes\nsentinel monitor {MASTER_NAME} {} 1\n",
+        args.trim_start_matches('-'),
+        tls_address(&master).replace(':', " "),
+    ));
+    let url = format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(&sentinel));
+    let manager = manager(Node::open(url).unwrap());
+    assert_acquires(&manager, "k").await;
+
+    let second = store.add_certificate();
+    fs::copy(&second.cert, &store.first.cert).unwrap();
+    fs::copy(&second.key, &store.first.key).unwrap();
+    sentinel.restart();
+    let is_polled = async || sentinel.query::<String>(&["CLIENT", "LIST"]).contains("cmd=sentinel");
+    eventually("the manager polls the Sentinel", is_polled).await;
+}
