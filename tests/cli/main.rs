@@ -46,5 +46,7 @@ mod signals;
 #[cfg(target_os = "linux")]
 mod terminal;
 mod tls;
+#[cfg(target_os = "linux")]
+mod valgrind;
 mod warnings;
 mod workdir;

@@ -1,0 +1,30 @@
+//! A program that uses the library runs under valgrind.
+
+use std::process::Command;
+
+use crate::support::Server;
+
+/// valgrind unmaps the vDSO, through which rustix reads the clocks, but the kernel still reports its address.
+#[test]
+fn lock_is_acquired_under_valgrind() {
+    if Command::new("valgrind").arg("--version").output().is_err() {
+        return Server::skip("valgrind is not installed");
+    }
+    let server = Server::start();
+    let output = Command::new("valgrind")
+        .args(["--quiet", "--tool=none", env!("CARGO_BIN_EXE_redlatch")])
+        .args([
+            "--node-timeout",
+            "60s",
+            "--nodes",
+            &server.url(),
+            "run",
+            "--ttl",
+            "10m",
+            "k",
+            "true",
+        ])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
