@@ -12,6 +12,26 @@ env:
   CARGO_TERM_COLOR: always
 
 jobs:
+  # Users of the library do not get our lockfiles, but the newest versions that Cargo.toml allows.
+  newest-dependencies:
+    name: Every check with the newest dependencies
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+        with: { components: "rustfmt, clippy" }
+      - uses: taiki-e/install-action@nextest
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Update every lockfile
+        env:
+          CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow # also versions that need more than our rust-version
+        run: |
+          for crate in . benches examples/services fuzz; do
+              cargo update --manifest-path "$crate/Cargo.toml"
+          done
+      - run: bash .ci/run
+
   simulation:
     name: Long simulation
     runs-on: ubuntu-latest
