@@ -290,7 +290,7 @@ impl Scheduler {
             let Some(claim) = self.registry.get(id) else { continue };
             match claim.status_at(now) {
                 Status::Held { valid_until } => {
-                    drop(self.due_locks.insert((valid_until, id), claim))
+                    self.due_locks.insert((valid_until, id), claim);
                 }
                 Status::Lost(_) => emit_lost(&claim, Some(CAUSE_TASK_STALLED)),
                 Status::Attempt | Status::Withdrawn { .. } => {}
