@@ -23,6 +23,7 @@ jobs:
         with: { components: "rustfmt, clippy" }
       - uses: taiki-e/install-action@nextest
       - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update && sudo apt-get install -y valgrind # its test is skipped without it
       - name: Update every lockfile
         env:
           CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow # also versions that need more than our rust-version

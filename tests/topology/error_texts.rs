@@ -72,6 +72,12 @@ async fn pool_login_and_database_errors_are_permanent() {
 #[tokio::test]
 async fn unknown_auth_command_is_permanent_and_omits_echoed_password() {
     let server = Server::start_with(&["--rename-command", "AUTH", "LOGIN"]);
+    // Without a password on the server, redlatch would report that instead of the server's reply.
+    server.command(&["CONFIG", "SET", "requirepass", "secret"]);
     let provider = async || Ok::<_, io::Error>(Credentials::new("ann", PASSWORD));
-    assert_permanent(Node::open(server.url()).unwrap().with_credentials(provider), "").await;
+    assert_permanent(
+        Node::open(server.url()).unwrap().with_credentials(provider),
+        "unknown command",
+    )
+    .await;
 }

@@ -240,7 +240,7 @@ impl Registry {
         let keys: Vec<_> = orphaned.iter().take(MAX_LOGGED_KEYS).map(|claim| claim.key()).collect();
         let locks = if count == 1 { "lock was" } else { "locks were" };
         let advice = if self.is_closed() {
-            "close() could not confirm the release, so the key stays until its TTL ends"
+            "the nodes were unreachable during close(), or a guard outlived it"
         } else {
             "await LockManager::close() before it ends"
         };

@@ -2,6 +2,7 @@
 
 use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 
+use futures_util::future::OptionFuture;
 use redlatch::{LockGuard, internals::config::vars};
 use rustix::{
     io::Errno,
@@ -14,6 +15,7 @@ use tokio::{
     select,
     signal::unix::{self, SignalKind},
     sync::RwLock,
+    task::{JoinHandle, spawn_blocking},
     time::{Instant, sleep, sleep_until},
 };
 
@@ -58,7 +60,15 @@ pub(super) struct Child {
     /// reparented before redlatch is notified, and cannot be distinguished from daemons otherwise.
     recent_members: Vec<ProcessId>,
     next_scan_at: Instant,
+    /// The periodic scan in flight. It runs on another thread, so that it cannot delay a renewal.
+    periodic_scan: Option<JoinHandle<PeriodicScan>>,
     watchdog: Watchdog,
+}
+
+#[derive(Debug)]
+struct PeriodicScan {
+    members: Vec<ProcessId>,
+    duration: Duration,
 }
 
 /// Which of the job's processes an operation covers.
@@ -117,7 +127,15 @@ impl Child {
         watchdog.watch(group);
         let descendants = Descendants::new(getpid(), Some(group), tag);
         let next_scan_at = Instant::now() + MIN_SCAN_INTERVAL;
-        Ok(Self { group, sigchld, descendants, recent_members: Vec::new(), next_scan_at, watchdog })
+        Ok(Self {
+            group,
+            sigchld,
+            descendants,
+            recent_members: Vec::new(),
+            next_scan_at,
+            periodic_scan: None,
+            watchdog,
+        })
     }
 
     /// Stops the watchdog, so that any remaining processes of the job can outlive redlatch.
@@ -131,6 +149,7 @@ impl Child {
 
     /// Waits until the main process stops or exits. Cancel safe.
     pub(super) async fn next_change(&mut self) -> StateChange {
+        let mut scanned_members = None;
         loop {
             if let Some(change) = self.reap() {
                 if !matches!(change, StateChange::Stopped { .. }) {
@@ -138,21 +157,33 @@ impl Child {
                 }
                 return change;
             }
+            // Only a scan that ended while the main process was alive has seen its children.
+            if let Some(members) = scanned_members.take() {
+                self.recent_members = members;
+            }
             self.watchdog.restart_if_dead(self.group);
             select! {
                 biased;
                 _ = self.sigchld.recv() => {}
-                () = sleep_until(self.next_scan_at) => self.update_recent_members(),
+                () = sleep_until(self.next_scan_at), if self.periodic_scan.is_none() => self.start_periodic_scan(),
+                Some(scan) = OptionFuture::from(self.periodic_scan.as_mut()) => {
+                    let duration = scan.as_ref().map_or(Duration::ZERO, |scan| scan.duration);
+                    let interval = (duration * SCAN_INTERVAL_FACTOR).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
+                    (self.periodic_scan, self.next_scan_at) = (None, Instant::now() + interval);
+                    scanned_members = scan.ok().map(|scan| scan.members);
+                }
             }
         }
     }
 
-    fn update_recent_members(&mut self) {
-        let started = Instant::now();
+    fn start_periodic_scan(&mut self) {
         // Scan with a copy, so that a process that detaches later is not remembered as a member.
-        self.recent_members = self.descendants.clone().scan().members_in_other_sessions().collect();
-        let interval = started.elapsed() * SCAN_INTERVAL_FACTOR;
-        self.next_scan_at = Instant::now() + interval.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
+        let mut descendants = self.descendants.clone();
+        self.periodic_scan = Some(spawn_blocking(move || {
+            let started = Instant::now();
+            let members = descendants.scan().members_in_other_sessions().collect();
+            PeriodicScan { members, duration: started.elapsed() }
+        }));
     }
 
     /// Reaps all exited children, so that the group contains only live processes and adopted orphans do not pile up as
