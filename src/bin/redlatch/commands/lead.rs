@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     args::{Lead, Options},
-    enclosing::EnclosingLocks,
     exit::{self, Failure},
     output::{event::Event, format, progress::Progress, reporter::Reporter},
     process::{
@@ -43,13 +42,12 @@ pub(super) async fn lead(
     let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);
-    let mut job = Job {
+    let job = Job {
         command: &lead.job_args.command,
         grace: ttl / 3,
         max_hold: None,
         forward_to: lead.job_args.forward_to,
         nodes: lead.job_args.nodes(options),
-        env: Vec::new(),
     };
     if let Err(error) = program::check(job.command) {
         let message = job.spawn_error_message(&error) + &program::shell_tip(job.command);
@@ -72,7 +70,6 @@ pub(super) async fn lead(
         let key = lead.name.clone();
         let term = guard.fencing_token().get();
         reporter.emit(&Event::Elected { key, leader: leader.clone(), term });
-        job.env = vec![EnclosingLocks::from_env().job_variable(&guard)];
         if let Some(code) = run_term(&job, guard, &mut signals, reporter).await {
             return Ok(code);
         }

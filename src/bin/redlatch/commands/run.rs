@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     args::{Options, Run},
-    enclosing::EnclosingLocks,
     exit::{self, Failure},
     output::{
         event::{Event, reader_refusal},
@@ -43,13 +42,12 @@ pub(super) async fn run(
         Ok(signals) => signals,
         Err(error) => return reporter.os_error(&error),
     };
-    let mut job = Job {
+    let job = Job {
         command: &run.job_args.command,
         grace: run.grace(),
         max_hold: run.max_hold,
         forward_to: run.job_args.forward_to,
         nodes: run.job_args.nodes(options),
-        env: Vec::new(),
     };
     // Check before waiting for the lock, which may take hours.
     if let Err(error) = program::check(job.command) {
@@ -58,10 +56,7 @@ pub(super) async fn run(
         return code;
     }
     match acquire::acquire(&run, manager, options, &mut signals, reporter).await {
-        Ok(guard) => {
-            job.env = vec![EnclosingLocks::from_env().job_variable(&guard)];
-            run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await
-        }
+        Ok(guard) => run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await,
         Err(NotAcquired::Failure(failure)) => {
             // For a semaphore, the error's key is that of the permit that expires first.
             let key = failure.key().unwrap_or(&run.key);

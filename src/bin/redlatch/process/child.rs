@@ -26,7 +26,7 @@ use super::{
     tag::Tag,
     watchdog::Watchdog,
 };
-use crate::{exit, output::reporter::Reporter};
+use crate::{enclosing::EnclosingLocks, exit, output::reporter::Reporter};
 
 /// Other code holds a read lock on this while it waits for a child process, such as the password command.
 /// `Child::reap` then skips children outside the job's group, so that it does not consume their exit status.
@@ -89,7 +89,7 @@ pub(super) enum StateChange {
 }
 
 impl Child {
-    /// Spawns the command with the lock's key and fencing token in its environment.
+    /// Spawns the command with the lock's key, its fencing token and the enclosing locks in its environment.
     pub(super) fn start(job: &Job<'_>, guard: &LockGuard, reporter: &Reporter) -> io::Result<Self> {
         let [program, arguments @ ..] = job.command else {
             return Err(io::ErrorKind::NotFound.into());
@@ -104,7 +104,7 @@ impl Child {
             };
             command
                 .args(arguments)
-                .envs(job.env.iter().cloned())
+                .envs([EnclosingLocks::from_env().job_variable(guard)])
                 .env("REDLATCH_KEY", guard.key())
                 .env("REDLATCH_FENCING_TOKEN", guard.fencing_token().to_string())
                 .process_group(0)

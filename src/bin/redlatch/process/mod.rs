@@ -53,8 +53,6 @@ pub(crate) struct Job<'a> {
     pub(crate) forward_to: ForwardTo,
     /// The job's `REDLATCH_NODES`, or `None` to remove the variable.
     pub(crate) nodes: Option<String>,
-    /// Further environment variables of the job.
-    pub(crate) env: Vec<(&'static str, String)>,
 }
 
 /// The state of a running job.
