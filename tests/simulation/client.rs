@@ -264,17 +264,10 @@ impl Worker {
     }
 
     pub(super) fn record_outcome(&self, outcome: Option<Result<()>>) {
+        outcome.iter().for_each(|result| self.sim.oracle.check_result(result));
         match outcome {
             Some(Ok(())) => self.log("done"),
-            Some(Err(error)) => {
-                if !self.sim.plan.kind.has_faults() {
-                    // A wait timeout shorter than a round trip expires without any reply, even without faults.
-                    let is_timeout = error.is_timeout();
-                    let is_unexpected = error.is_unavailable() && !is_timeout || error.is_config();
-                    self.sim.oracle.check(!is_unexpected, || format!("fault-free run: {error}"));
-                }
-                self.log(format_args!("failed: {error}"));
-            }
+            Some(Err(error)) => self.log(format_args!("failed: {error}")),
             None => self.log("cancelled"),
         }
     }

@@ -42,6 +42,7 @@ impl Worker {
                 self.log(format_args!("releases {owner}"));
                 let result = timeout(cancel_after, guard.release()).await;
                 self.log(format_args!("released {owner}: {result:?}"));
+                result.iter().for_each(|result| self.sim.oracle.check_result(result));
                 if matches!(result, Ok(Ok(()))) {
                     self.sim.oracle.on_released(lock);
                 }
@@ -83,6 +84,7 @@ impl Worker {
                     sim.oracle.check(!was_released || !matches!(result, Ok(Ok(()))), || {
                         format!("{}: extended after its release", guard.owner_token())
                     });
+                    result.iter().for_each(|result| sim.oracle.check_result(result));
                     if let Ok(Err(error)) = result {
                         let owner = guard.owner_token();
                         sim.oracle.check_not_held_error(owner, deadline, error.is_not_held());
@@ -119,6 +121,7 @@ impl Worker {
         // The adoption runs in the receiving process, so it continues if this one is paused or killed.
         let adoption = async move {
             let adopted = timeout(cancel_after, other.manager().adopt(ticket)).await;
+            adopted.iter().for_each(|result| sim.oracle.check_result(result));
             let (trace, name) = (&sim.trace, &receiver.name);
             let Ok(Ok(guard)) = adopted else {
                 return trace.log(name, format_args!("{owner} not adopted: {adopted:?}"));
@@ -131,6 +134,7 @@ impl Worker {
             sleep(sim.rng.millis(0..100)).await;
             sim.oracle.on_release_start(&guard);
             let result = guard.release().await;
+            sim.oracle.check_result(&result);
             trace.log(name, format_args!("released adopted {owner}: {result:?}"));
         };
         self.sim.spawn(process.run(adoption));

@@ -23,6 +23,7 @@ mod client;
 mod cluster;
 mod dice;
 mod elections;
+mod errors;
 mod fairness;
 mod holding;
 mod links;
@@ -170,6 +171,16 @@ fn progress_race_has_winner_on_healthy_nodes() {
 #[test]
 fn progress_race_has_winner_with_failed_minority() {
     simulate(Kind::Progress(Scenario::RaceWithFailedMinority));
+}
+
+#[test]
+fn progress_no_false_outage_on_healthy_nodes() {
+    simulate(Kind::Progress(Scenario::Calls));
+}
+
+#[test]
+fn progress_no_false_outage_with_failed_minority() {
+    simulate(Kind::Progress(Scenario::CallsWithFailedMinority));
 }
 
 #[test]

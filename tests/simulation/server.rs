@@ -149,18 +149,6 @@ impl Server {
     pub(super) fn seed_counters_ahead(&self) {
         let owner = OwnerToken::random();
         for key in &self.sim.plan.keys {
-            let key = Key::new("", key.clone(), FencingConfig::default()).expect("valid key");
-            let fence = key.fence.as_ref().map(|_| key.fence_name());
-            let (lock_name, retention) = (key.lock_name(), Duration::from_secs(86_400));
-            let names = LockTarget {
-                lock_name,
-                fence_name: fence,
-                retention,
-                owner: &owner,
-                id: AttemptId::EMPTY,
-                is_shared: false,
-                delivery: Delivery::AtMostOnce,
-            };
             let proposal = ONE_HOUR_AHEAD + self.sim.rng.range(0..4);
             let acquire = Command::Acquire {
                 ttl: Duration::from_secs(1),
@@ -168,9 +156,34 @@ impl Server {
                 precedence: Precedence::Ignore,
             };
             for command in [acquire, Command::Release { release_id: None, keep_marked: None }] {
-                lock(&self.state).keyspace.execute(names, command, self.now());
+                self.execute_directly(key, &owner, command);
             }
         }
+    }
+
+    /// The value of the lock `key`, and its fencing counter. The counter is 0 if locks are unfenced.
+    pub(super) fn value_and_counter(&self, key: &str) -> (Option<OwnerToken>, u64) {
+        let owner = OwnerToken::from_stored(b"");
+        match self.execute_directly(key, &owner, Command::Inspect) {
+            Response::Inspected(state) if self.sim.plan.unfenced => (state.value, 0),
+            Response::Inspected(state) => (state.value, state.token),
+            response => panic!("unexpected response: {response:?}"),
+        }
+    }
+
+    /// Runs a command on a fenced lock, without a connection and without the oracle.
+    fn execute_directly(&self, key: &str, owner: &OwnerToken, command: Command) -> Response {
+        let key = Key::new("", key.to_owned(), FencingConfig::default()).expect("valid key");
+        let target = LockTarget {
+            lock_name: key.lock_name(),
+            fence_name: Some(key.fence_name()),
+            retention: Duration::from_secs(86_400),
+            owner,
+            id: AttemptId::EMPTY,
+            is_shared: false,
+            delivery: Delivery::AtMostOnce,
+        };
+        lock(&self.state).keyspace.execute(target, command, self.now()).0
     }
 
     /// Runs one command received on `conn` and returns the reply.

@@ -103,6 +103,7 @@ impl Deployment {
         let other = &self.hosts[(first.index + 1) % self.hosts.len()];
         let result = other.process.run(other.manager.release(KEY, &owner)).await;
         self.log(other, format_args!("released {owner} without a guard: {result:?}"));
+        self.sim.oracle.check_result(&result);
         if let Some(guard) = guard {
             self.hold_and_end(first, Ok(guard)).await;
         }
@@ -121,6 +122,7 @@ impl Deployment {
         let result = other.process.run(other.manager.release(KEY, &owner)).await;
         let elapsed = now() - started;
         self.log(other, format_args!("released {owner} without a guard: {result:?}"));
+        self.sim.oracle.check_result(&result);
         self.check_no_keys(&failed_nodes).await;
         self.sim.oracle.check(elapsed <= NODE_TIMEOUT + SETTLE_TIME, || {
             format!("a release by owner token took {elapsed:?}")
@@ -178,6 +180,7 @@ impl Deployment {
     /// Holds the guard briefly, sometimes extends it, and releases or drops it.
     async fn hold_and_end(&self, host: &Host, guard: Result<LockGuard>) {
         let rng = &self.sim.rng;
+        self.sim.oracle.check_result(&guard);
         let guard = match guard {
             Ok(guard) => guard,
             Err(error) => return self.log(host, format_args!("has no guard: {error}")),
@@ -188,6 +191,7 @@ impl Deployment {
         if rng.chance(50) {
             let result = host.process.run(guard.extend(TTL)).await;
             self.log(host, format_args!("extended: {result:?}"));
+            self.sim.oracle.check_result(&result);
         }
         if rng.chance(40) {
             self.log(host, "drops its guard");
@@ -196,5 +200,6 @@ impl Deployment {
         self.log(host, "releases its guard");
         let result = host.process.run(guard.release()).await;
         self.log(host, format_args!("released: {result:?}"));
+        self.sim.oracle.check_result(&result);
     }
 }

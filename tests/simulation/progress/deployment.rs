@@ -16,6 +16,8 @@ pub(super) const MAX_DISTANCE_MS: u64 = 10;
 pub(super) const MAX_ROUND_TRIP: Duration = Duration::from_millis(2 * (MAX_DISTANCE_MS + 2));
 /// Long enough for all commands in flight to reach healthy nodes, together with the releases that follow from them.
 pub(super) const SETTLE_TIME: Duration = MAX_ROUND_TRIP.saturating_mul(8);
+/// Longer than the delay before a reconnect.
+pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(3);
 
 pub(super) struct Deployment {
     pub(super) sim: Arc<Sim>,

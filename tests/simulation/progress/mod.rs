@@ -1,11 +1,13 @@
 //! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), a waiter is
-//! served in time ([`waiting`], [`waiting_readers`]), and an ended lock is removed ([`cleanup`]).
+//! served in time ([`waiting`], [`waiting_readers`]), an ended lock is removed ([`cleanup`]), and no call reports a false
+//! outage ([`availability`]).
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
 //! They run on three or five nodes, and those for waiters also on one. Each process is at a different distance from each
 //! node, and uses the public API.
 
+mod availability;
 mod cleanup;
 mod deployment;
 mod observations;
@@ -18,6 +20,7 @@ mod winner_rate;
 
 use std::sync::Arc;
 
+use self::availability::Nodes;
 pub(super) use self::{
     observations::Observations,
     subject::all_keys,
@@ -37,6 +40,10 @@ pub(super) enum Scenario {
     Race,
     /// Like `Race`, while a minority is down or hung.
     RaceWithFailedMinority,
+    /// Hosts extend, inspect, join, adopt and release locks that were won on a bare majority.
+    Calls,
+    /// Like `Calls`, while a minority is down or hung.
+    CallsWithFailedMinority,
     /// Locks with several guards, tickets or no guard end.
     Cleanup,
     /// Workers request a lock again as soon as they have released it.
@@ -50,12 +57,14 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
         Self::Race,
         Self::RaceWithFailedMinority,
+        Self::Calls,
+        Self::CallsWithFailedMinority,
         Self::Cleanup,
         Self::ClosedLoop,
         Self::FixedRate,
@@ -78,6 +87,10 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::ShortExtend => survival::fail_majority_after_short_extend(sim).await,
         Scenario::Race => winner::race_on_healthy_nodes(sim).await,
         Scenario::RaceWithFailedMinority => winner::race_with_failed_minority(sim).await,
+        Scenario::Calls => availability::use_locks(sim, Nodes::AllHealthy).await,
+        Scenario::CallsWithFailedMinority => {
+            availability::use_locks(sim, Nodes::FailedMinority).await;
+        }
         Scenario::Cleanup => cleanup::end_locks(sim).await,
         Scenario::ClosedLoop => waiting::request_in_loops(sim).await,
         Scenario::FixedRate => waiting::request_at_fixed_rate(sim).await,

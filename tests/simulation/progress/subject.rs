@@ -135,6 +135,7 @@ impl Request {
         sim.trace.log(name, format_args!("requests {:?}, wait {wait:?}", self.subject));
         let guards = host.process.run(self.acquire(host, wait)).await.unwrap_or_else(|error| {
             sim.trace.log(name, format_args!("failed: {error}"));
+            sim.oracle.check_cause(&error);
             sim.oracle.check(!error.is_config(), || format!("invalid request: {error}"));
             Vec::new()
         });

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
-    deployment::{Deployment, Fault, Host, SETTLE_TIME},
+    deployment::{Deployment, Fault, Host, RECONNECT_TIME, SETTLE_TIME},
     subject::{Request, Subject, Upkeep, Wait},
 };
 use crate::{
@@ -31,8 +31,6 @@ use crate::{
 const RACES_PER_SCHEDULE: usize = 8;
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const TTL: Duration = Duration::from_secs(10);
-/// Longer than the delay before a reconnect.
-const RECONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// A deployment in which hosts race, and its current fault.
 struct Racing {
