@@ -32,7 +32,7 @@ impl ClaimState {
         let node_states = self.node_states.iter_mut().enumerate();
         node_states
             .filter(|(_, node_state)| has_majority || !node_state.may_have_granted())
-            .filter_map(|(node, node_state)| node_state.vote.begin_heal().then_some(node))
+            .filter_map(|(node, node_state)| node_state.begin_heal().then_some(node))
             .collect()
     }
 

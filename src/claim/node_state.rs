@@ -16,8 +16,8 @@ pub(crate) const NO_ROUND: u32 = FIRST_ROUND - 1;
 
 /// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
 const MAX_HEALS: u32 = 16;
-/// A lock that blocks a node this many times in a row is not a short-lived attempt, so healing stops polling that node.
-const MAX_REPEATED_REFUSALS: u8 = 8;
+/// A lock that refuses this many extends and heals in a row is not a short-lived attempt, so its node is not healed.
+const MAX_REPEATED_REFUSALS: u8 = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct NodeState {
@@ -49,6 +49,8 @@ pub(super) struct NodeState {
     refusal: Option<Box<NodeRefusal>>,
     /// How many times in a row that lock has refused again.
     repeated_refusals: u8,
+    /// How many times the key was recreated on this node.
+    heal_count: u32,
     pub(super) release: ReleaseState,
     /// Set to the current round when a command may have run after the release and recreated the key. The node must
     /// then confirm a release from a later round.
@@ -124,7 +126,7 @@ impl NodeState {
         self.possible_grants = self.possible_grants.saturating_add(command.may_grant().into());
         if command.may_grant() {
             // The reply is ignored if the lock is lost by then, and an earlier refusal must not prevent the release.
-            self.vote.refusal_kind = None;
+            self.vote.is_refusal = false;
         }
         self.has_overlapped_commands |= self.in_flight > 0;
         self.in_flight += 1;
@@ -176,8 +178,28 @@ impl NodeState {
     pub(super) const fn needs_healing(&self) -> bool {
         matches!(self.last_reply, LastReply::NotCounted)
             && self.vote.valid_until.is_none()
-            && self.vote.heal_count < MAX_HEALS
-            && !(self.vote.is_refusal() && self.repeated_refusals >= MAX_REPEATED_REFUSALS)
+            && self.is_within_heal_limits()
+    }
+
+    /// Healing gives up on a node that keeps losing the key, and on one that another lock keeps.
+    const fn is_within_heal_limits(&self) -> bool {
+        self.heal_count < MAX_HEALS
+            && !(self.vote.is_refusal && self.repeated_refusals >= MAX_REPEATED_REFUSALS)
+    }
+
+    /// Returns whether to recreate the key on this node. Any refusal allows that, because a rival's attempt may have
+    /// been undone since. Clears the refusal, because the node may soon have the key.
+    pub(super) const fn begin_heal(&mut self) -> bool {
+        let may_heal = self.vote.is_refusal && self.is_within_heal_limits();
+        if may_heal {
+            self.vote.is_refusal = false;
+        }
+        may_heal
+    }
+
+    /// Records that the key was recreated.
+    pub(super) const fn record_heal(&mut self) {
+        self.heal_count += 1;
     }
 
     /// Closes `round` with `reply`. A late reply to an earlier round, which can arrive on another connection, does not
@@ -213,7 +235,7 @@ impl NodeState {
 
     /// Records that the key on this node is missing or belongs to another lock.
     pub(super) fn record_refusal(&mut self, response: Response) {
-        self.vote.record_refusal(&response);
+        self.vote.record_refusal();
         let refusal = NodeRefusal::from(response);
         let is_repeated = !refusal.lock_id.is_empty()
             && self.refusal().is_some_and(|last| last.lock_id == refusal.lock_id);
@@ -296,10 +318,8 @@ pub(crate) struct Vote {
     pub(super) valid_until: Option<LeaseInstant>,
     /// The node's fencing counter, as reported while the key was ours.
     token: Option<u64>,
-    /// Set if the node's last reply was that the key is not ours.
-    refusal_kind: Option<RefusalKind>,
-    /// How many times the key was recreated on this node.
-    heal_count: u32,
+    /// Whether the node's last reply was that the key is not ours.
+    is_refusal: bool,
     /// Boxed because most nodes have none.
     moved_counter: Option<Box<MovedCounter>>,
 }
@@ -312,34 +332,24 @@ struct MovedCounter {
     next_round: u32,
 }
 
-/// Why a node replied that the key is not ours.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RefusalKind {
-    /// The key does not exist.
-    Gone,
-    /// The key belongs to another lock, or our attempt has ended.
-    Taken,
-}
-
 impl Vote {
     /// Records that the key is ours until `valid_until`, with counter `token`. Never shortens an existing vote.
     fn record_grant(&mut self, token: u64, valid_until: LeaseInstant) {
         self.token = Some(token);
-        self.refusal_kind = None;
+        self.is_refusal = false;
         self.valid_until = self.valid_until.max(Some(valid_until));
     }
 
     /// Records that the key is not ours.
-    fn record_refusal(&mut self, response: &Response) {
-        let is_gone = *response == Response::Gone;
-        self.refusal_kind = Some(if is_gone { RefusalKind::Gone } else { RefusalKind::Taken });
+    const fn record_refusal(&mut self) {
+        self.is_refusal = true;
         self.token = None;
         self.valid_until = None;
     }
 
     /// Records that the key is ours, but that the reply is no vote because of the node's `counter`.
     pub(super) fn record_moved_counter(&mut self, counter: u64, latest_round: u32) {
-        self.refusal_kind = None;
+        self.is_refusal = false;
         self.valid_until = None;
         if self.round_that_verifies(counter).is_none() {
             self.moved_counter =
@@ -366,22 +376,7 @@ impl Vote {
 
     /// Whether the node's last reply was that the key is not ours.
     pub(super) const fn is_refusal(&self) -> bool {
-        self.refusal_kind.is_some()
-    }
-
-    /// Returns whether to recreate the key on this node. If so, clears the refusal, because the node may soon have the
-    /// key again. Gives up after `MAX_HEALS`, in case the node keeps evicting the key or an operator keeps deleting it.
-    pub(super) fn begin_heal(&mut self) -> bool {
-        let may_heal = self.refusal_kind == Some(RefusalKind::Gone) && self.heal_count < MAX_HEALS;
-        if may_heal {
-            self.refusal_kind = None;
-        }
-        may_heal
-    }
-
-    /// Records that the key was recreated.
-    pub(super) const fn record_heal(&mut self) {
-        self.heal_count += 1;
+        self.is_refusal
     }
 }
 
@@ -403,35 +398,45 @@ mod tests {
     }
 
     #[test]
-    fn heal_restores_missing_key_but_not_taken_key() {
-        let mut vote = Vote::default();
-        assert!(!vote.begin_heal(), "nothing was refused");
-        vote.record_refusal(&taken());
-        assert!(!vote.begin_heal(), "another owner has the key");
-        vote.record_refusal(&Response::Gone);
-        assert!(vote.begin_heal());
-        assert!(!vote.begin_heal(), "a heal is already in flight");
+    fn heal_follows_any_refusal_once() {
+        let mut node_state = NodeState::default();
+        assert!(!node_state.begin_heal(), "nothing was refused");
+        for refusal in [taken(), Response::Gone] {
+            node_state.record_refusal(refusal);
+            assert!(node_state.begin_heal());
+            assert!(!node_state.begin_heal(), "a heal is already in flight");
+        }
     }
 
     #[test]
     fn heal_stops_after_max_heals() {
-        let mut vote = Vote::default();
+        let mut node_state = NodeState::default();
         let mut heals = 0;
-        vote.record_refusal(&Response::Gone);
-        while vote.begin_heal() {
+        node_state.record_refusal(Response::Gone);
+        while node_state.begin_heal() {
             heals += 1;
-            vote.record_heal();
-            vote.record_refusal(&Response::Gone);
+            node_state.record_heal();
+            node_state.record_refusal(Response::Gone);
             assert!(heals <= MAX_HEALS);
         }
         assert_eq!(heals, MAX_HEALS);
     }
 
     #[test]
+    fn heal_stops_while_one_lock_keeps_refusing() {
+        let mut node_state = NodeState::default();
+        let heals = (0..100).take_while(|_| {
+            node_state.record_refusal(taken());
+            node_state.begin_heal()
+        });
+        assert_eq!(heals.count(), usize::from(MAX_REPEATED_REFUSALS));
+    }
+
+    #[test]
     fn refusal_clears_vote_until_next_grant() {
         let (mut vote, now) = (Vote::default(), clock::now());
         vote.record_grant(7, now);
-        vote.record_refusal(&Response::Gone);
+        vote.record_refusal();
         assert!(vote.is_refusal() && vote.valid_until.is_none() && vote.token.is_none());
         vote.record_grant(8, now);
         assert!(!vote.is_refusal() && vote.valid_until == Some(now) && vote.token == Some(8));

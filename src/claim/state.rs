@@ -264,7 +264,7 @@ impl ClaimState {
         let node_state = &mut self.node_states[node];
         let is_heal = matches!(request.command, Command::Touch { mode: TouchMode::Heal, .. });
         if is_heal && grant.is_some() {
-            node_state.vote.record_heal();
+            node_state.record_heal();
         }
         let reply = match (accepted_grant, grant) {
             (Some((token, ttl)), _) => {

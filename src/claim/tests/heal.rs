@@ -125,7 +125,7 @@ async fn node_that_one_lock_keeps_refusing_needs_no_healing_until_it_is_free() {
         responds(&claim, 2, EXTEND, refusal.clone());
         claim.update(ClaimState::needs_healing)
     });
-    assert_eq!(polls.count(), 8);
+    assert_eq!(polls.count(), 16);
     refuses(&claim, 2);
     assert!(claim.update(ClaimState::needs_healing));
 }
