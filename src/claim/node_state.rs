@@ -51,6 +51,8 @@ pub(super) struct NodeState {
     repeated_refusals: u8,
     /// How many times the key was recreated on this node.
     heal_count: u32,
+    /// Whether a heal has begun, and none has had an outcome since.
+    is_heal_in_flight: bool,
     pub(super) release: ReleaseState,
     /// Set to the current round when a command may have run after the release and recreated the key. The node must
     /// then confirm a release from a later round.
@@ -147,6 +149,7 @@ impl NodeState {
         outcome: &Outcome,
         connection_id: ConnectionId,
     ) {
+        self.is_heal_in_flight &= !matches!(command, Command::Touch { mode: TouchMode::Heal, .. });
         match outcome {
             Outcome::Replied(_) => self.connection_id = connection_id,
             Outcome::Indeterminate(_) | Outcome::NotApplied(_) => {}
@@ -193,8 +196,14 @@ impl NodeState {
         let may_heal = self.vote.is_refusal && self.is_within_heal_limits();
         if may_heal {
             self.vote.is_refusal = false;
+            self.is_heal_in_flight = true;
         }
         may_heal
+    }
+
+    /// Whether the node has confirmed `round`, or has refused it and is being healed.
+    pub(super) fn has_or_may_get_key(&self, round: u32) -> bool {
+        self.has_confirmed(round) || self.is_heal_in_flight && self.has_replied_without_vote(round)
     }
 
     /// Records that the key was recreated.

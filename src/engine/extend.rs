@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use super::{Engine, heal::heal_after};
+use super::{Engine, heal::heal_after, quorum::Quorum};
 use crate::{
     claim::{Claim, command::TouchMode, lease::Status, wait::Condition},
     error::{Error, LossReason, Result},
@@ -43,7 +43,12 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
     }
 }
 
-/// Extends the lock without retries.
+/// Extends the lock, without retrying the nodes that fail.
+///
+/// The extend succeeds once a majority lasts until its deadline, and fails once no majority can. One round may show
+/// neither, because other commands of the lock run at the same time: a heal can restore the key with a shorter TTL or
+/// still be in flight, and another thread's round can overtake this one and make its replies stale. The round is then
+/// repeated, behind those commands.
 pub(crate) async fn extend_once(
     engine: &Arc<Engine>,
     claim: &Arc<Claim>,
@@ -55,38 +60,46 @@ pub(crate) async fn extend_once(
     engine.ensure_task();
     check_held(claim)?;
     let quorum = &engine.quorum;
+    let valid_until = engine.settings.clock_drift.deadline(clock::now(), ttl);
+    loop {
+        let round = send_and_heal(quorum, claim, ttl).await;
+        // The replies have already moved the lock's deadline. This only decides what to report, from one snapshot.
+        let (is_extended, may_succeed, summary) = claim.read(|state| {
+            let is_confirmed = state.confirmed_count(round) >= quorum.majority_size();
+            let is_extended = is_confirmed && state.has_quorum_until(valid_until);
+            (is_extended, state.may_confirm_next_round(round), state.round_summary(round))
+        });
+        match check_held(claim) {
+            Ok(()) if is_extended => break,
+            Ok(()) if may_succeed => {}
+            Ok(()) => return Err(summary.into_error(claim.key())),
+            // The lock expired before a majority replied, so report which nodes were slow or unreachable.
+            Err(Error::NotHeld { .. })
+                if summary.reached < quorum.majority_size()
+                    && claim.status() != Status::Lost(LossReason::Taken) =>
+            {
+                return Err(summary.into_error(claim.key()));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    claim.update_lease(|lease| lease.ttl = ttl);
+    tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key = claim.key(), ?ttl, "lock extended");
+    Ok(())
+}
+
+/// Sends a round of extends, waits for its result, and heals the nodes that have refused it. Returns the round.
+async fn send_and_heal(quorum: &Quorum, claim: &Arc<Claim>, ttl: Duration) -> u32 {
     // Safety rule 5 (docs/proofs.md): before sending, `touch_command` records how late the key may now expire, and the
-    // clock is read. An extend succeeds only with a majority: confirmations from a minority cannot move the lock's
-    // deadline.
+    // clock is read.
     let command = claim.touch_command(ttl, TouchMode::Extend);
-    let sent_at = clock::now();
-    let round = quorum.send_round(claim, 0..quorum.node_count(), command, sent_at);
+    let round = quorum.send_round(claim, 0..quorum.node_count(), command, clock::now());
     quorum.wait_for(claim, Condition::RoundDecided { round }, None).await;
     if claim.read(|state| state.non_vote_count(round)) > 0 {
         // Not left to the task, because this extend may need the node for its majority, and the guard may end soon.
         Box::pin(heal_after(quorum, claim, round)).await;
     }
-    // The replies have already moved the lock's deadline. This only decides whether to report success.
-    let valid_until = engine.settings.clock_drift.deadline(sent_at, ttl);
-    // Read everything from one snapshot. Counting this round's confirmations is not enough: a node may since have
-    // confirmed another round with a shorter TTL, so also check that a majority still lasts until `valid_until`.
-    let (is_confirmed, summary) = claim.read(|state| {
-        let is_confirmed = state.confirmed_count(round) >= quorum.majority_size();
-        (is_confirmed && state.has_quorum_until(valid_until), state.round_summary(round))
-    });
-    match check_held(claim) {
-        // The lock expired before a majority replied. Fall through to report which nodes were slow or unreachable.
-        Err(Error::NotHeld { .. })
-            if summary.reached < quorum.majority_size()
-                && claim.status() != Status::Lost(LossReason::Taken) => {}
-        check_result => check_result?,
-    }
-    if !is_confirmed {
-        return Err(summary.into_error(claim.key()));
-    }
-    claim.update_lease(|lease| lease.ttl = ttl);
-    tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key = claim.key(), ?ttl, "lock extended");
-    Ok(())
+    round
 }
 
 /// Fails with `Closed` or `NotHeld` unless the lock is still valid.

@@ -225,7 +225,7 @@ impl LockGuard {
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
-    /// Like [`extend`](Self::extend), but does not retry.
+    /// Like [`extend`](Self::extend), but does not retry if nodes fail.
     ///
     /// # Cancel safety
     ///
