@@ -291,17 +291,24 @@ impl ClaimState {
         if deleted_count >= self.majority_size {
             return Some(true);
         }
-        if not_ours_count + count_in(ReleaseState::NotNeeded)
-            > self.node_states.len() - self.majority_size
-        {
+        let without_key_count = not_ours_count + count_in(ReleaseState::NotNeeded);
+        if without_key_count > self.node_states.len() - self.majority_size {
             return Some(false);
         }
-        // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
-        // if the lock was still valid when it was withdrawn.
+        // Neither result has a majority. Once no reply is outstanding and a majority is known to be without the key, the
+        // release succeeds if the lock was still valid when it was withdrawn.
         let is_decided = count_in(ReleaseState::Pending) == 0
-            && deleted_count + not_ours_count >= self.majority_size
+            && deleted_count + without_key_count >= self.majority_size
             && !self.marks_done();
         is_decided.then_some(release.was_valid)
+    }
+
+    /// The nodes that need the release, and have neither replied nor failed yet.
+    pub(crate) fn nodes_with_pending_release(&self) -> impl Iterator<Item = usize> {
+        let node_states = self.node_states.iter().enumerate();
+        node_states.filter_map(|(node, node_state)| {
+            (node_state.release == ReleaseState::Pending).then_some(node)
+        })
     }
 
     /// How many nodes replied to the release, and the errors of the others.

@@ -151,7 +151,14 @@ impl ClaimGuard {
         claim.read(|state| match state.release_result() {
             Some(true) => Ok(()),
             Some(false) => Err(Error::not_held(claim.key())),
-            None => Err(state.release_summary().into_error(claim.key())),
+            None => {
+                let mut summary = state.release_summary();
+                for node in state.nodes_with_pending_release() {
+                    let timeout = engine.settings.release_timeout;
+                    summary.record::<()>(Err(engine.quorum.node(node).timeout_error(timeout)));
+                }
+                Err(summary.into_error(claim.key()))
+            }
         })
     }
 }

@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use super::{LockStatus, NodeVote, inspect, inspect_key};
+use super::{LockStatus, NodeVote, check_majority, inspect, inspect_key};
 use crate::{
     claim::{
         command::{Command, Identity, KeyState, ReleaseReply, Response},
         release::hashed_release_id,
-        tally::RoundSummary,
     },
     engine::{Engine, outage::QuorumHealth},
     error::{Error, Result},
@@ -146,7 +145,8 @@ fn attempt_ids_to_release(
     own_states.clone().map(|state| Some(state.filter(may_be_lock)?.attempt_id)).collect()
 }
 
-/// Sends the release to all nodes. Succeeds if a majority has deleted the lock.
+/// Sends the release to all nodes. Succeeds if a majority has replied, and those that have deleted the lock are a majority
+/// together with those that have failed.
 ///
 /// The nodes that failed to reply in `status` are not awaited, so that a hung node does not cost a second timeout.
 async fn release_on_nodes(
@@ -175,11 +175,8 @@ async fn release_on_nodes(
     }
     let (key, needed) = (&identity_on(0).key.name, engine.quorum.majority_size());
     engine.queues.resync(key);
-    if deleted_count >= needed {
-        Ok(())
-    } else if deleted_count + errors.len() >= needed {
-        Err(RoundSummary { needed, reached: deleted_count, errors, unheard: 0 }.into_error(key))
-    } else {
-        Err(Error::not_held(key))
+    if deleted_count + errors.len() < needed {
+        return Err(Error::not_held(key));
     }
+    check_majority(engine, errors, key)
 }

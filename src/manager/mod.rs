@@ -274,8 +274,8 @@ impl LockManager {
     /// # Errors
     ///
     /// [`Error::NotHeld`] if `owner` does not hold the key, [`Error::Config`] for a key out of range, [`Error::Closed`]
-    /// once the manager is closed. [`Error::Unavailable`] if so many nodes failed that no majority confirmed the
-    /// deletion. If a majority replied, the owner's key is deleted on those nodes even then, so the lock can be acquired.
+    /// once the manager is closed. [`Error::Unavailable`] if no majority replied. A node that has failed counts as
+    /// having had the key, so the result can be `Ok` although the owner had it on a minority only.
     ///
     /// # Examples
     ///

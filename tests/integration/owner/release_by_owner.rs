@@ -109,13 +109,16 @@ async fn release_by_owner_frees_foreign_lock(fixture: Fixture) {
 }
 
 #[tokio::test]
-async fn release_by_owner_is_unavailable_if_failed_node_may_complete_majority() {
+async fn release_by_owner_succeeds_if_failed_node_may_complete_majority() {
     let fixture = Fixture::with_servers(3);
     let servers = fixture.servers();
     assert!(servers[..2].iter().all(|server| server.foreign_lock("k", "me", secs(600))));
     servers[0].kill();
-    assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_unavailable());
+    fixture.manager().release("k", &me()).await.unwrap();
     assert_eq!(servers[1].get("k"), None);
+    assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_not_held());
+    servers[1].kill();
+    assert!(fixture.manager().release("k", &me()).await.unwrap_err().is_unavailable());
 }
 
 #[tokio::test]
@@ -131,7 +134,7 @@ async fn release_by_owner_frees_bare_majority_with_one_node_down() {
         manager.inspect("k").await.unwrap();
         servers[2].del("k");
         servers[0].kill();
-        assert!(manager.release("k", ticket.owner_token()).await.unwrap_err().is_unavailable());
+        manager.release("k", ticket.owner_token()).await.unwrap();
         drop(manager.lock("k").try_acquire().await.unwrap());
     }
 }

@@ -3,7 +3,7 @@
 use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
 use tokio::time::sleep;
 
-use crate::support::{Fixture, eventually, secs};
+use crate::support::{Fixture, eventually, millis, secs};
 
 type Kind = fn(LockRequest) -> LockRequest;
 
@@ -86,6 +86,67 @@ async fn try_extend_on_bare_majority_succeeds_with_failed_minority_in_memory() {
         guard.try_extend(secs(60)).await.unwrap();
         assert!(guard.remaining() > secs(59));
     }
+}
+
+/// A heal that was sent with the lock's earlier TTL is answered before the slow node has confirmed the extend.
+#[tokio::test(start_paused = true)]
+async fn try_extend_succeeds_at_any_moment_of_healing_in_memory() {
+    for (kind, is_node_down) in
+        GENERATED_OWNERS.into_iter().flat_map(|kind| [(kind, false), (kind, true)])
+    {
+        for delay in 0..80 {
+            let nodes = Nodes::new(3);
+            let rival = nodes.single(2).lock("k").await.unwrap();
+            let guard = kind(nodes.request()).await.unwrap();
+            rival.release().await.unwrap();
+            nodes.faults.iter().zip([4, 30, 4]).for_each(|(faults, ms)| faults.delay(millis(ms)));
+            if is_node_down {
+                nodes.faults[1].down();
+            }
+            sleep(millis(delay)).await;
+            guard.try_extend(secs(600)).await.unwrap();
+            assert!(guard.remaining() > secs(590), "after {delay} ms");
+        }
+    }
+}
+
+/// The rival has the node whenever an extend arrives, and has left it when the heal does.
+#[tokio::test(start_paused = true)]
+async fn node_is_healed_after_rival_refused_extend_in_memory() {
+    for kind in ALL_KINDS {
+        let nodes = Nodes::new(3);
+        let guard = nodes.acquire_without_minority(kind(nodes.request())).await;
+        let rival = nodes.single(2).lock("k").await.unwrap();
+        nodes.faults.iter().for_each(|faults| faults.delay(millis(10)));
+        let (extended, released) =
+            tokio::join!(biased; guard.try_extend(secs(60)), rival.release());
+        extended.and(released).unwrap();
+        guard.forget();
+        assert!(nodes.has_key(2).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_on_bare_majority_succeeds_with_failed_minority_in_memory() {
+    for fail in [Faults::down as fn(&Faults), Faults::hang] {
+        for kind in ALL_KINDS {
+            let nodes = Nodes::new(3);
+            let guard = nodes.acquire_without_minority(kind(nodes.request())).await;
+            fail(&nodes.faults[0]);
+            guard.release().await.unwrap();
+            assert!(!nodes.has_key(1).await);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_times_out_before_nodes_do_names_them_in_memory() {
+    let nodes = Nodes::new(3);
+    let builder = LockManager::quorum(nodes.nodes.clone()).node_timeout(secs(10));
+    let guard = builder.release_timeout(secs(1)).build().unwrap().lock("k").await.unwrap();
+    nodes.faults[..2].iter().for_each(Faults::hang);
+    let error = guard.release().await.unwrap_err();
+    assert!(error.is_unavailable() && error.node_errors().len() == 2, "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,4 +288,21 @@ async fn contended_locks_survive_stopped_server() {
         servers[0].kill();
         guard.try_extend(secs(900)).await.unwrap();
     }
+}
+
+/// A round can be overtaken between being numbered and being sent, and its replies are then stale.
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn parallel_try_extends_with_different_ttls_all_succeed() {
+    let fixture = Fixture::with_servers(3);
+    let guard = std::sync::Arc::new(fixture.manager().lock("k").ttl(secs(60)).await.unwrap());
+    let mut tasks = tokio::task::JoinSet::new();
+    for task in 0..8 {
+        let guard = guard.clone();
+        tasks.spawn(async move {
+            for round in 0..300 {
+                guard.try_extend(secs(if task % 2 == 0 { 60 } else { 600 + round })).await.unwrap();
+            }
+        });
+    }
+    tasks.join_all().await;
 }
