@@ -239,7 +239,7 @@ impl LockStatus {
     }
 
     /// Builds a ticket with which the lock, or its kept or done mark, can be taken over. The ticket matches the
-    /// observed value of the key, whichever client wrote it. Only for the CLI.
+    /// observed value of the key, whichever client wrote it.
     #[doc(hidden)]
     #[must_use]
     pub fn ticket(&self, key: impl Into<String>, ttl: Duration) -> Option<LockTicket> {

@@ -1,4 +1,4 @@
-//! Removes what an inspection has found, without a guard: a lock by its owner token, readers, or marked keys.
+//! Removes what an inspection has found, without a guard: a lock, readers, or marked keys.
 //!
 //! Each release names the value and the attempt ID that were read, so it cannot delete a lock that was acquired later.
 //! Unlike the release of a guard, it is not retried.
@@ -42,7 +42,29 @@ pub(crate) async fn release_by_owner(
     if status.votes().iter().any(|vote| vote.readers().any(|(reader, _)| reader == owner)) {
         return release_reader(engine, reader_key(engine, &key.name)?, owner, &status).await;
     }
-    let attempt_ids = attempt_ids_to_release(engine, &status, owner);
+    if owner.mark().is_some() {
+        return Err(Error::not_held(&key.name));
+    }
+    release_value(engine, key, owner, &status).await
+}
+
+/// Releases the holder in `status`, and no later one. That may be a kept or done key, or the lock of another library.
+pub(crate) async fn release_holder(engine: &Engine, key: &str, status: &LockStatus) -> Result<()> {
+    engine.check_runtime()?;
+    let holder = status.holder.as_ref().ok_or_else(|| Error::not_held(key))?;
+    let key =
+        engine.build_key(key.to_owned(), engine.settings.fencing(engine.settings.unfenced))?;
+    release_value(engine, Arc::new(key), &holder.value, status).await
+}
+
+/// Releases the lock whose key has the value `owner` in `status`.
+async fn release_value(
+    engine: &Engine,
+    key: Arc<Key>,
+    owner: &OwnerToken,
+    status: &LockStatus,
+) -> Result<()> {
+    let attempt_ids = attempt_ids_to_release(engine, status, owner);
     let count = |id: &AttemptId| attempt_ids.iter().flatten().filter(|other| *other == id).count();
     let Some(attempt_id) = attempt_ids.iter().flatten().copied().max_by_key(count) else {
         return Err(Error::not_held(&key.name));
@@ -58,7 +80,7 @@ pub(crate) async fn release_by_owner(
         attempt_id: attempt_ids[node].unwrap_or(attempt_id),
         ..identity.clone()
     };
-    release_on_nodes(engine, &status, identity_on, release_id).await
+    release_on_nodes(engine, status, identity_on, release_id).await
 }
 
 /// Releases the readers in `status`, and no later ones. Returns how many of them still had the lock.
@@ -130,7 +152,7 @@ fn attempt_ids_to_release(
 ) -> Vec<Option<AttemptId>> {
     let own_states = status.votes().iter().map(|vote| {
         let state = vote.state.as_ref().ok()?;
-        (state.value.as_ref() == Some(owner) && owner.mark().is_none()).then_some(state)
+        (state.value.as_ref() == Some(owner)).then_some(state)
     });
     let failed_count = status.votes().iter().filter_map(NodeVote::error).count();
     let may_be_lock = |state: &&KeyState| {

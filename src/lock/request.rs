@@ -247,7 +247,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire).
+    /// As [`acquire`](Self::acquire). One failed node of a quorum can keep the owner from joining its lock, in the same
+    /// cases as for [`adopt`](crate::LockManager::adopt). The request then waits as if another owner held the lock.
     ///
     /// # Examples
     ///

@@ -239,6 +239,9 @@ impl LockManager {
     /// validity was left of the TTL, [`Error::Config`] for a key or TTL out of range, [`Error::Closed`] once the
     /// manager is closed. After an error, the lock is not released, and may or may not have been extended.
     ///
+    /// One failed node of a quorum is enough for [`Error::Unavailable`] if the lock is on a bare majority, or was
+    /// [healed](crate::guide::using#healing) on a node whose counter a rival had moved. Try again when the node is back.
+    ///
     /// # Examples
     ///
     /// ```
@@ -336,6 +339,20 @@ impl LockManager {
     #[doc(hidden)]
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
         remove::forget_marks(&self.engine, key.into()).await
+    }
+
+    /// Releases the exclusive holder in `status`, and no later one. Only for the CLI.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`release`](Self::release).
+    ///
+    /// # Errors
+    ///
+    /// As [`release`](Self::release).
+    #[doc(hidden)]
+    pub async fn release_holder(&self, key: &str, status: &LockStatus) -> Result<()> {
+        remove::release_holder(&self.engine, key, status).await
     }
 
     /// Releases the readers in `status`, and no later ones. Returns how many of them still had the lock. Only for the

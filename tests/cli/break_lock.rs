@@ -96,11 +96,23 @@ async fn break_removes_done_marker_on_minority() {
 }
 
 #[tokio::test]
-async fn break_fails_when_fencing_counters_disagree() {
+async fn break_removes_foreign_lock_whose_counters_differ() {
     let servers = Server::start_many(3);
     for (server, counter) in servers.iter().zip(["7", "8", "9"]) {
         assert!(server.foreign_lock("k", "another", secs(60)));
         server.command(&["SET", "{k}:fence", counter, "EX", "60"]);
+    }
+    run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0).assert_stdout("broke k");
+    assert!(servers.iter().all(|server| server.get("k").is_none()));
+}
+
+/// Each key is the vote of a different attempt, which may still win with it.
+#[tokio::test]
+async fn break_leaves_unfinished_attempts_of_one_owner() {
+    let servers = Server::start_many(3);
+    for (server, fence) in servers.iter().zip(["7 a1", "7 b2", "7 c3"]) {
+        assert!(server.foreign_lock("k", "deploy-4711", secs(60)));
+        server.command(&["SET", "{k}:fence", fence, "EX", "60"]);
     }
     let ended = run_on(&servers, &["break", "--yes", "k"]).await;
     ended
@@ -108,6 +120,20 @@ async fn break_fails_when_fencing_counters_disagree() {
         .assert_stdout("k cannot be broken")
         .assert_stdout("delete the key on each server");
     assert!(servers.iter().all(|server| server.get("k").is_some()));
+}
+
+#[tokio::test]
+async fn break_removes_healed_lock_while_one_server_is_down() {
+    for fences in [["7", "9"], ["7 a1h", "9 a1"]] {
+        let servers = Server::start_many(3);
+        for (server, fence) in servers.iter().zip(fences) {
+            assert!(server.foreign_lock("k", "deploy-4711", secs(600)));
+            server.command(&["SET", "{k}:fence", fence]);
+        }
+        servers[2].kill();
+        run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0).assert_stdout("broke k");
+        assert!(servers[..2].iter().all(|server| server.get("k").is_none()));
+    }
 }
 
 /// The failed attempts of rivals move the counters of nodes on which the lock is healed later.

@@ -1,17 +1,14 @@
 //! `redlatch break`: takes a lock away from its holder, after confirmation.
 //!
-//! It builds a ticket from the lock's stored owner token, *adopts* the lock with it (obtains a guard for the existing
-//! lock), and releases that guard. Readers cannot be adopted, nor can a lock whose fencing counters differ between the
-//! servers. Those are released directly.
+//! Each release names the value and the attempt ID that were inspected, so a later holder is left alone.
 
 use std::{
     fmt::{self, Display},
     io::{IsTerminal, Write, stderr, stdin},
-    time::Duration,
 };
 
 use futures_util::future::join_all;
-use redlatch::{LockManager, LockStatus, LockTicket, Node, internals::is_outage};
+use redlatch::{LockManager, LockStatus, Node, internals::is_outage};
 use serde::Serialize;
 
 use super::inspect::{LockReport, held_permits, try_held_permits};
@@ -33,9 +30,6 @@ const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is terminated
 
 /// How many of a semaphore's permits are named.
 const MAX_LISTED_PERMITS: usize = 8;
-
-/// TTL of the adopted lock. It limits how long the key remains if the release fails.
-const ADOPT_TTL: Duration = Duration::from_secs(5);
 
 /// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. With `holder`, breaks only
 /// what that holder has. Returns the exit code.
@@ -131,16 +125,18 @@ impl Request<'_> {
 
     /// Releases the holder in `status`, or all of its readers.
     async fn break_whole_lock(&self, key: &str, status: &LockStatus) -> Result<Outcome, Failure> {
-        Ok(match status.ticket(key, self.options.cap_default_ttl(ADOPT_TTL)) {
-            None => Outcome::NotHeld,
-            Some(_) if !self.confirm(key, status, "Break it?")? => Outcome::Declined,
-            Some(_) if !status.readers().is_empty() => {
-                match self.manager.release_readers(key, status).await? {
-                    0 => Outcome::Gone,
-                    _ => Outcome::Broken,
-                }
-            }
-            Some(ticket) => adopt_and_release(ticket, self.manager).await?,
+        if !status.is_held() {
+            return Ok(Outcome::NotHeld);
+        }
+        if !self.confirm(key, status, "Break it?")? {
+            return Ok(Outcome::Declined);
+        }
+        if status.readers().is_empty() {
+            return release_holder(key, status, self.manager).await;
+        }
+        Ok(match self.manager.release_readers(key, status).await? {
+            0 => Outcome::Gone,
+            _ => Outcome::Broken,
         })
     }
 
@@ -180,30 +176,17 @@ async fn release_each(
     Ok(outcome)
 }
 
-/// Adopts the lock and releases it. Adoption fails if the lock has changed hands since the ticket was made.
-async fn adopt_and_release(ticket: LockTicket, manager: &LockManager) -> Result<Outcome, Failure> {
-    let key = ticket.key().to_owned();
-    let owner = ticket.owner_token().clone();
-    let token = ticket.fencing_token();
-    match manager.adopt(ticket).await {
-        Ok(guard) => match guard.release().await {
-            Err(error) if !error.is_not_held() => Err(error.into()),
-            _ => Ok(Outcome::Broken),
-        },
+/// Releases the exclusive holder in `status`.
+async fn release_holder(
+    key: &str,
+    status: &LockStatus,
+    manager: &LockManager,
+) -> Result<Outcome, Failure> {
+    match manager.release_holder(key, status).await {
+        Ok(()) => Ok(Outcome::Broken),
         Err(error) if error.is_not_held() => {
-            let status = manager.inspect(key.clone()).await?;
-            let current = status.ticket(key.clone(), ADOPT_TTL);
-            match current.filter(|current| *current.owner_token() == owner) {
-                None => Ok(Outcome::Gone),
-                Some(current) if current.fencing_token() != token || status.is_foreign() => {
-                    Ok(Outcome::Unbreakable)
-                }
-                Some(_) => match manager.release(key, &owner).await {
-                    Ok(()) => Ok(Outcome::Broken),
-                    Err(error) if error.is_not_held() => Ok(Outcome::Unbreakable),
-                    Err(error) => Err(error.into()),
-                },
-            }
+            let is_still_held = manager.inspect(key).await?.owner_token() == status.owner_token();
+            Ok(if is_still_held { Outcome::Unbreakable } else { Outcome::Gone })
         }
         Err(error) => Err(error.into()),
     }
