@@ -158,6 +158,12 @@ impl Error {
         Self::Config { message: message.into() }
     }
 
+    /// The lock is held, and nothing is known about its holder.
+    pub(crate) fn held(key: &str) -> Self {
+        let key = key.to_owned();
+        Self::AlreadyHeld { key, retry_after: None, holder: None, is_done: false, yielded_to: None }
+    }
+
     pub(crate) fn not_held(key: &str) -> Self {
         Self::NotHeld { key: key.to_owned(), is_token_shortened: false }
     }

@@ -44,6 +44,18 @@ async fn queued_semaphore_waiters_report_timeout_as_contention() {
     futures_util::future::join_all((0..90).map(waiter)).await;
 }
 
+/// The only attempt of the second waiter begins at its deadline, and ends before the distant node can reply.
+#[tokio::test(start_paused = true)]
+async fn timeout_in_queue_for_distant_node_is_reported_as_contention() {
+    let fixture = Fixture::new(1);
+    let _held = fixture.other_manager(&[0]).lock("k").await.unwrap();
+    fixture.faults[0].delay(10 * ROUND_TRIP);
+    let wait_for = |timeout| fixture.manager.lock("k").wait_timeout(timeout).acquire();
+    let (_, queued) = tokio::join!(biased; wait_for(5 * SECOND), wait_for(2 * SECOND));
+    let error = queued.unwrap_err();
+    assert!(error.is_timeout() && error.is_contended(), "{error:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn semaphore_on_hung_node_reports_timeout_as_unavailable() {
     let fixture = Fixture::new(1);
