@@ -419,9 +419,12 @@ async fn claim_is_finished_after_finish_or_max_expiry() {
     );
     ended.raise_max_expiry(clock::now(), TTL);
     ended.withdraw();
-    assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_none());
+    let round = ended.update(|state, _| state.begin_release_round()).0;
+    record_release(&ended, round, 0, None);
     ended.finish();
     assert!(ended.is_finished(clock::now()));
+    assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_none(), "a reply is due");
+    record_release(&ended, round, 1, None);
     assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_some());
 }
 

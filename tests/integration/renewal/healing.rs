@@ -131,7 +131,8 @@ async fn release_on_bare_majority_succeeds_with_failed_minority_in_memory() {
     for fail in [Faults::down as fn(&Faults), Faults::hang] {
         for kind in ALL_KINDS {
             let nodes = Nodes::new(3);
-            let guard = nodes.acquire_without_minority(kind(nodes.request())).await;
+            let _rival = nodes.single(2).lock("k").await.unwrap();
+            let guard = kind(nodes.request()).await.unwrap();
             fail(&nodes.faults[0]);
             guard.release().await.unwrap();
             assert!(!nodes.has_key(1).await);

@@ -11,6 +11,7 @@
 //! 1. **An extend needs nodes that can be healed.** Rivals have stopped trying, and their attempts are undone. A lock with
 //!    a chosen owner or an adopted one must already *stand*: a majority of working nodes has its key with exactly its token.
 //! 2. **Joining, adoption and `complete` need a lock that stands,** because they do not heal.
+//! 3. **A release needs a majority that the lock has reached.** A node that was down at the grant counts after an extend.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,7 +55,8 @@ pub(super) async fn use_locks(sim: Arc<Sim>, nodes: Nodes) {
     for _ in 0..LOCKS_PER_SCHEDULE {
         let kinds = [Kind::Generated, Kind::ChosenOwner, Kind::Reader];
         let kind = if sim.plan.unfenced { Kind::Generated } else { *rng.pick(&kinds) };
-        let (host, guard) = match rng.chance(25) {
+        let has_missed_nodes = rng.chance(25);
+        let (host, guard) = match has_missed_nodes {
             true => deployment.win_during_outage(kind).await,
             false => deployment.win_against_rival(kind).await,
         };
@@ -66,7 +68,7 @@ pub(super) async fn use_locks(sim: Arc<Sim>, nodes: Nodes) {
         }
         tokio::select! {
             biased;
-            () = held.use_and_end(guard) => {}
+            () = held.use_and_end(guard, has_missed_nodes) => {}
             () = held.try_as_rival(), if nodes == Nodes::AllHealthy && rng.chance(50) => {}
         }
         deployment.recover(&held.failed_nodes);
@@ -132,13 +134,14 @@ impl Deployment {
 }
 
 impl Held<'_> {
-    async fn use_and_end(&self, guard: LockGuard) {
+    async fn use_and_end(&self, guard: LockGuard, mut has_missed_nodes: bool) {
         let rng = &self.deployment.sim.rng;
         let other = self.deployment.next_host(self.host);
         for _ in 0..rng.range(0..4) {
             let max_delay = *rng.pick(&[1, 30, 100]);
             sleep(rng.millis(0..max_delay)).await;
             if rng.chance(85) {
+                has_missed_nodes = false;
                 // Several extends with different TTLs may overlap.
                 let second = async {
                     if rng.chance(30) {
@@ -175,7 +178,7 @@ impl Held<'_> {
             3 if self.kind != Kind::Reader => {
                 self.call(self.host, "complete", !stands, guard.complete(TTL)).await;
             }
-            _ => drop(self.call(self.host, "release", false, guard.release()).await),
+            _ => drop(self.call(self.host, "release", has_missed_nodes, guard.release()).await),
         }
     }
 
