@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::deployment::Host;
+use super::deployment::{Host, SETTLE_TIME};
 use crate::{
     LockGuard, LockSet, OwnerToken, Result, Retry,
     simulation::{
@@ -155,7 +155,13 @@ impl Request {
             }
             Subject::Any => return Ok(vec![send!(manager.lock_any(ANY), self, wait)?]),
             Subject::Leader => {
-                let wait = if let Wait::For(wait) = wait { wait } else { Duration::ZERO };
+                // A campaign has no limits of its own, so it is cancelled, but not before it can have won.
+                let wait = match wait {
+                    Wait::Never => SETTLE_TIME,
+                    Wait::For(wait) => wait.max(SETTLE_TIME),
+                    Wait::Forever => Duration::MAX,
+                    Wait::Retries { count, delay } => delay * count + SETTLE_TIME,
+                };
                 let campaign = Box::pin(manager.election(ELECTION).ttl(self.ttl).campaign());
                 return timeout(wait, campaign).await.into_iter().collect();
             }

@@ -13,9 +13,10 @@
 //!    has its key there. That lasts for a round trip, for a node timeout if the attempt waits for a failed node, and
 //!    for the rival's TTL if the rival dies or no longer reaches the node. So no rival is cut off from a node that the
 //!    holder needs, and rivals start no request while a lock has less than half of its TTL left.
-//! 4. **The failed minority changes slowly,** as in "Upgrading nodes one by one" in `docs/operations.md`. A node that
-//!    loses its data stays down for one TTL, or is quarantined. The next node fails one TTL after the previous one
-//!    counts again.
+//! 4. **The failed minority changes slowly,** as in "Upgrading nodes one by one" in `docs/operations.md`. The next node
+//!    fails one renewal and one second after the previous one counts again. A node that loses its data stays down for
+//!    one TTL, or for a second if it is quarantined. If it replied before the lock is healed, a majority could lack the
+//!    key, as after a deletion.
 //! 5. **A lock with a chosen owner needs a second without a failure after its grant,** unless no node's counter is
 //!    above its token. A higher counter may come from a rival's failed attempt, or from a later holder after another
 //!    guard released the lock. Only a majority that still has the lock can rule out the second case.
@@ -49,7 +50,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_WAIT_MS: u64 = 300;
 /// How long it may take until the first host has the lock.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new lock may take to count on all nodes. See condition 5.
+/// How long a new lock may take to count on all nodes. See conditions 4 and 5.
 const HEAL_TIME: Duration = Duration::from_secs(1);
 
 /// Hosts that compete for one subject, and keep what they get.
@@ -108,10 +109,14 @@ pub(super) async fn restart_in_turn(sim: Arc<Sim>) {
         if step == 0 && is_granted_during_fault {
             contest.start().await;
         }
-        let must_stay_down = fault == Fault::StopAndLoseData && quarantine.is_none();
-        sleep(if must_stay_down { request.ttl } else { request.ttl * percent(&sim) / 70 }).await;
+        let min_downtime = match (fault, quarantine) {
+            (Fault::StopAndLoseData, None) => request.ttl,
+            (Fault::StopAndLoseData, Some(_)) => HEAL_TIME,
+            _ => Duration::ZERO,
+        };
+        sleep(min_downtime.max(request.ttl * percent(&sim) / 70)).await;
         deployment.recover(nodes);
-        sleep(quarantine.unwrap_or_default() + request.ttl).await;
+        sleep(quarantine.unwrap_or_default() + request.ttl / 3 + HEAL_TIME).await;
     }
     contest.check_guards();
 }
