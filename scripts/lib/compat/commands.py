@@ -4,11 +4,22 @@ import peers
 from peers import Gone
 from servers import spawn
 
+# In an outcome: a command crashed, hung or printed something unreadable.
+FAILED = "FAILED"
+PANIC_EXIT_CODE = 101
+
+
+def checked(side: str, code: int) -> int:
+    """Returns the exit code, unless it shows a panic or a fatal signal."""
+    if code < 0 or code == PANIC_EXIT_CODE:
+        raise Gone(f"the {side} command crashed with status {code}")
+    return code
+
 
 def command(side, port, *args, limit=20):
     done = subprocess.run([f"{peers.BIN[side]}/redlatch", *args], env=dict(os.environ, REDLATCH_NODES=f"redis://127.0.0.1:{port}"),
                           capture_output=True, text=True, timeout=limit, stdin=subprocess.DEVNULL)
-    return done.returncode, done.stdout, done.stderr
+    return checked(side, done.returncode), done.stdout, done.stderr
 
 
 def started(side, port, *args):
@@ -27,7 +38,7 @@ def refused(a, b, port, key):
     code, _, err = command(b, port, "run", key, "--no-wait", "--", "true")
     named = f"-{holder.pid}" in err
     waited, _, _ = command(b, port, "run", key, "--wait", "8s", "--", "true")
-    return f"no-wait {code}, names the holder: {named}, wait {waited}, holder ends with {holder.wait()}"
+    return f"no-wait {code}, names the holder: {named}, wait {waited}, holder ends with {checked(a, holder.wait())}"
 
 
 def inspected(a, b, port, key):
@@ -35,7 +46,7 @@ def inspected(a, b, port, key):
     code, out, _ = command(b, port, "inspect", key, "--json")
     told = json.loads(out.splitlines()[0])
     named = str(told.get("held_by")).endswith(f"-{holder.pid}")
-    holder.wait()
+    checked(a, holder.wait())
     return f"{code}, held {told.get('held')}, held_by is host-pid: {named}, then {command(b, port, 'inspect', key)[0]}"
 
 
@@ -43,7 +54,7 @@ def broken(a, b, port, key):
     holder = started(a, port, key, "--ttl", "3s", "--", "sleep", "20")
     code, out, _ = command(b, port, "break", key, "--yes", "--json")
     outcome = json.loads(out.splitlines()[0]).get("outcome") if out else "nothing"
-    return f"{code} {outcome}, holder ends with {holder.wait(timeout=15)}"
+    return f"{code} {outcome}, holder ends with {checked(a, holder.wait(timeout=15))}"
 
 
 def kept(a, b, port, key):
@@ -76,4 +87,4 @@ def play(name, pair, port, key):
     try:
         return ALL[name](*pair, port, key)
     except (Gone, OSError, subprocess.TimeoutExpired, ValueError) as error:
-        return f"{type(error).__name__} {error}"
+        return f"{FAILED}: {type(error).__name__} {error}"

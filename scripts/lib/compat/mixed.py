@@ -5,14 +5,19 @@ mixed.py BASE_DIR HEAD_DIR [--marks] [--times N] [--only WORD]
 
 Each directory holds `peer` (peer.rs built against that version) and `redlatch` (its command). Each scene is played by the
 pairs base-base, base-head, head-base and head-head. What differs from base-base is what users of the base would notice: in
-the end it is one line `BREAK` for each cause. `--marks`: the base is b898d96 or later, and has done marks and elections.
+the end it is one line `BREAK` for each cause. A difference is printed as `replayed`, and counts only if the replay differs too.
+A fencing token that does not increase and a process that crashes are always breaks, whether in one play or in all.
+
+`--marks`: the base is b898d96 or later, and has done marks and elections.
 """
 import argparse, os, re, statistics, sys, tempfile
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 import commands, peers, scenes
 from peers import Gone, Peer, told
 from servers import ROOT, cluster, server
 
+Pair = tuple[str, str]
 PAIRS = [("base", "base"), ("base", "head"), ("head", "base"), ("head", "head")]
 BREAKS = {}
 
@@ -32,17 +37,34 @@ def conclude():
     print(f"mixed operation: {len(BREAKS)} breaks", flush=True)
 
 
-def compare(name, outcomes, again):
+def describe(plays: Iterable[tuple[Pair, str]]) -> str:
+    return "; ".join(f"{'-'.join(pair)}: {outcome}" for pair, outcome in plays)
+
+
+def is_fault(outcome: str, expected: str) -> bool:
+    """Whether a fencing token did not increase or a process failed. Load does not explain that, so no replay cancels it."""
+    repeats_token = "same" in outcome and "same" not in expected
+    return repeats_token or any(words in outcome for words in (peers.LOWER, peers.ENDED, commands.FAILED))
+
+
+def compare(name: str, outcomes: dict[Pair, str], again: Callable[[Pair], str]) -> None:
     """Has each pair that did not do as base-base play `again`, alone: so many at once keep a small machine busy."""
+    plays = list(outcomes.items())
     for pair in PAIRS[1:]:
         if outcomes[pair] != outcomes[PAIRS[0]]:
-            outcomes[PAIRS[0]], outcomes[pair] = again(PAIRS[0]), again(pair)
+            both = (PAIRS[0], pair)
+            print(f"replayed {name}: {describe((each, outcomes[each]) for each in both)}", flush=True)
+            replays = {each: again(each) for each in both}
+            plays += replays.items()
+            outcomes |= replays
     expected = outcomes[PAIRS[0]]
+    faults = [(pair, outcome) for pair, outcome in plays if is_fault(outcome, expected)]
     # Nobody minds if a later version hears what the base did not.
-    differ = {pair: outcome for pair, outcome in outcomes.items() if outcome not in (expected, "heard")}
-    if differ:
-        words = "; ".join(f"{'-'.join(pair)}: {outcome}" for pair, outcome in differ.items())
-        broken(name, name.split("/")[-1], f"base-base: {expected}; {words}")
+    differ = [(pair, outcome) for pair, outcome in outcomes.items() if outcome not in (expected, "heard")]
+    if faults:
+        broken(name, f"fault in {name.split('/')[-1]}", describe(faults))
+    elif differ:
+        broken(name, name.split("/")[-1], describe([(PAIRS[0], expected), *differ]))
     else:
         print(f"ok {name}: {expected}", flush=True)
 
@@ -70,8 +92,8 @@ class Library:
         both = self.processes.pop(pair, None) or [Peer(side, self.nodes) for side in pair]
         try:
             outcome = scenes.ALL[name](*both, f"{name}:{'-'.join(pair)}{end}")
-        except (Gone, OSError) as error:
-            return str(error) or type(error).__name__
+        except Gone as error:
+            return str(error)
         self.processes[pair] = both
         return outcome
 

@@ -4,6 +4,8 @@ from servers import ROOT, spawn
 
 # Where the programs of each version are.
 BIN = {}
+# In an outcome: a later holder had a lower fencing token, or a peer has crashed.
+LOWER, ENDED = "LOWER", "process has ended"
 
 
 class Gone(Exception):
@@ -18,16 +20,19 @@ class Peer:
         self.process = spawn([f"{BIN[side]}/peer", side, nodes], stdin=-1, stdout=-1,
                              stderr=open(f"{ROOT}/peers.log", "a"), text=True, bufsize=1)
         if self.process.stdout.readline() != "ready\n":
-            raise Gone(f"the {side} process does not begin")
+            raise Gone(f"the {side} {ENDED} before it was ready")
 
     def tell(self, verb, **fields):
         words = [verb] + [f"{name}={value}" for name, value in fields.items()]
-        self.process.stdin.write(" ".join(words) + "\n")
+        try:
+            self.process.stdin.write(" ".join(words) + "\n")
+        except BrokenPipeError:
+            raise Gone(f"the {self.side} {ENDED}") from None
 
     def hear(self):
         line = self.process.stdout.readline()
         if not line:
-            raise Gone(f"the {self.side} process has ended")
+            raise Gone(f"the {self.side} {ENDED}")
         self.at, self.took, answer = line.rstrip("\n").split(" ", 2)
         self.at, self.took = int(self.at), int(self.took)
         return answer
@@ -64,4 +69,4 @@ def grown(before, after):
         return told(after)
     if number(before) is None:
         return f"first: {told(before)}"
-    return "higher" if number(after) > number(before) else "same" if number(after) == number(before) else "LOWER"
+    return "higher" if number(after) > number(before) else "same" if number(after) == number(before) else LOWER
