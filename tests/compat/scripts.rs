@@ -13,6 +13,13 @@ struct Version {
     inspect: &'static str,
 }
 
+/// The scripts of a version that has request IDs, turns and readers.
+struct VersionWithTurns {
+    version: Version,
+    shared: &'static str,
+    leave: &'static str,
+}
+
 /// Joins these files of a commit to one script.
 macro_rules! script {
     ($commit:literal, $($name:literal),+) => {
@@ -38,9 +45,23 @@ const EARLIEST: Version = version!("958c975");
 const V31F0091: Version = version!("31f0091");
 /// The first version with request IDs, turns and readers.
 const V2D7E34E: Version = version!("2d7e34e", "turn", "holder");
-const SHARED_2D7E34E: &str = script!("2d7e34e", "turn", "holder", "shared");
-const LEAVE_2D7E34E: &str = script!("2d7e34e", "leave");
-const VERSIONS: [Version; 4] = [V2D7E34E, V31F0091, B898D96, EARLIEST];
+const E6CCB6A: Version = Version {
+    touch: script!("e6ccb6a", "holder", "touch"),
+    ..version!("e6ccb6a", "turn", "holder")
+};
+const VERSIONS: [Version; 5] = [E6CCB6A, V2D7E34E, V31F0091, B898D96, EARLIEST];
+const VERSIONS_WITH_TURNS: [VersionWithTurns; 2] = [
+    VersionWithTurns {
+        version: E6CCB6A,
+        shared: script!("e6ccb6a", "turn", "holder", "shared"),
+        leave: script!("e6ccb6a", "leave"),
+    },
+    VersionWithTurns {
+        version: V2D7E34E,
+        shared: script!("2d7e34e", "turn", "holder", "shared"),
+        leave: script!("2d7e34e", "leave"),
+    },
+];
 const VERSIONS_WITHOUT_TURNS: [Version; 3] = [V31F0091, B898D96, EARLIEST];
 
 /// The owner token of an old client, and the fencing token that it proposes, as if its clock were behind.
@@ -55,7 +76,7 @@ const LONG_AGO: &str = "1000000000000000";
 const TURN_KEY: &str = "{k}:{next}:fence";
 const KEYS: &[&str] = &["k", "{k}:fence"];
 const KEYS_WITH_TURN: &[&str] = &["k", "{k}:fence", TURN_KEY];
-// The reply codes of 2d7e34e that concern turns.
+// The reply codes that concern turns, from 2d7e34e on.
 const HAS_TURN: i64 = 8;
 const NEEDS_TURN_KEY: i64 = 10;
 const YIELDED: i64 = 11;
@@ -86,13 +107,13 @@ fn run_with_id(server: &Server, script: &str, keys: &[&str], args: &[&str]) -> V
     leading_numbers(fields)
 }
 
-/// Runs the acquire of a reader of 2d7e34e, which yields to any turn.
-fn acquire_as_old_reader(server: &Server, keys: &[&str], owner: &str) -> Vec<i64> {
-    run_with_id(server, SHARED_2D7E34E, keys, &["acquire", owner, "600000", PROPOSAL, "86400000"])
+/// Runs the acquire of a reader of an old version, which yields to any turn.
+fn acquire_as_old_reader(server: &Server, shared: &str, keys: &[&str], owner: &str) -> Vec<i64> {
+    run_with_id(server, shared, keys, &["acquire", owner, "600000", PROPOSAL, "86400000"])
 }
 
-fn release_as_old_reader(server: &Server, owner: &str) -> Vec<i64> {
-    run_with_id(server, SHARED_2D7E34E, KEYS, &["release", owner, "{k}:released", "1 0"])
+fn release_as_old_reader(server: &Server, shared: &str, owner: &str) -> Vec<i64> {
+    run_with_id(server, shared, KEYS, &["release", owner, "{k}:released", "1 0"])
 }
 
 fn leading_numbers(fields: Vec<Value>) -> Vec<i64> {
@@ -101,10 +122,14 @@ fn leading_numbers(fields: Vec<Value>) -> Vec<i64> {
 }
 
 impl Version {
+    fn has_request_ids(&self) -> bool {
+        VERSIONS_WITH_TURNS.iter().any(|old| old.version.acquire == self.acquire)
+    }
+
     /// Runs this version's acquire script. The reply is `[1, token]` if the lock is granted.
     fn run_acquire(&self, server: &Server) -> Vec<i64> {
         let args = [OWNER, "600000", PROPOSAL, "86400000", ""];
-        if self.acquire != V2D7E34E.acquire {
+        if !self.has_request_ids() {
             return run(server, self.acquire, &args);
         }
         let reply = run_with_id(server, self.acquire, KEYS, &args);
@@ -113,7 +138,7 @@ impl Version {
 
     fn run_release(&self, server: &Server, owner: &str, token: i64) -> Vec<i64> {
         let token = token.to_string();
-        if self.release == V2D7E34E.release {
+        if self.has_request_ids() {
             let reply = run_with_id(server, self.release, KEYS, &[owner, "", ""]);
             return if reply.is_empty() { vec![3] } else { reply };
         }
@@ -130,7 +155,7 @@ impl Version {
         let token = token.to_string();
         let mode: &[&str] = if self.touch != EARLIEST.touch { &["", "adopt"] } else { &["adopt"] };
         let args = [&[owner, "900000", &token, "86400000"], mode].concat();
-        if self.touch == V2D7E34E.touch {
+        if self.has_request_ids() {
             return run_with_id(server, self.touch, KEYS, &args);
         }
         run(server, self.touch, &args)
@@ -268,84 +293,92 @@ async fn old_scripts_and_readers_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn chosen_owner_lock_is_shared_with_2d7e34e() {
-    let server = Server::start();
-    let owner = OwnerToken::new("worker-7").unwrap();
-    let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
-    let token = token(&guard).to_string();
-    let command = [&inspect_command(&V2D7E34E)[..], &[REQUEST_ID]].concat();
-    let inspect = || server.query::<(String, i64, String, i64, i64, String, String)>(&command);
-    eventually("the lock is marked as held", async || inspect().6 == "h").await;
-    let (_, _, value, _, counter, id, _) = inspect();
-    assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
-    let join_args = ["worker-7", "900000", &token, "86400000", &id, "adopt"];
-    assert_eq!(run_with_id(&server, V2D7E34E.touch, KEYS, &join_args), [2, counter, 900_000]);
-    with_timeout(guard.extend(secs(1_200))).await.unwrap();
-    let release_args = ["worker-7", "", "", &id, &token, "0", "", ""];
-    assert_eq!(run_with_id(&server, V2D7E34E.release, KEYS, &release_args), [0; 0]);
-    assert!(with_timeout(guard.extend(secs(1_200))).await.unwrap_err().is_not_held());
-    assert_eq!(V2D7E34E.run_acquire(&server), [1, counter + 1]);
-}
-
-#[tokio::test]
-async fn list_of_readers_is_shared_with_2d7e34e() {
-    let server = Server::start();
-    let manager = manager(&server);
-    // The old version creates the list, the current one adds a line, and the old one adds another.
-    assert_eq!(acquire_as_old_reader(&server, KEYS, OWNER), [1, 7]);
-    let reader = with_timeout(manager.lock("k").shared().acquire()).await.unwrap();
-    assert_eq!(acquire_as_old_reader(&server, KEYS, OTHER_OWNER), [1, 7]);
-
-    // Each version rewrites the list, and keeps the lines of the other.
-    let extend_args = ["extend", OWNER, "900000", PROPOSAL, "86400000"];
-    assert_eq!(run_with_id(&server, SHARED_2D7E34E, KEYS, &extend_args), [2, 7, 900_000]);
-    with_timeout(reader.extend(secs(1_200))).await.unwrap();
-    assert_eq!(release_as_old_reader(&server, OTHER_OWNER), [0; 0]);
-    let reader_token = token(&reader);
-    with_timeout(reader.release()).await.unwrap();
-    assert!(server.pttl("k").is_some_and(|ttl| secs(600) < ttl && ttl < secs(901)));
-    assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
-
-    assert_eq!(release_as_old_reader(&server, OWNER), [0; 0]);
-    let writer = with_timeout(manager.lock("k").acquire()).await.unwrap();
-    assert!(token(&writer) > reader_token);
-    assert_eq!(acquire_as_old_reader(&server, KEYS, OWNER)[0], 0);
-}
-
-#[tokio::test]
-async fn reader_of_2d7e34e_yields_to_turn_of_current_writer() {
-    let server = Server::start();
-    assert_eq!(acquire_as_old_reader(&server, KEYS, OWNER), [1, 7]);
-    let mut writer = Box::pin(manager(&server).lock("k").acquire());
-    // The longer expiry keeps the turn in place while the writer is not polled.
-    let has_turn = async || server.query::<bool>(&["PEXPIRE", TURN_KEY, "600000"]);
-    tokio::select! {
-        _ = &mut writer => panic!("the lock is held"),
-        () = eventually("the writer has the turn", has_turn) => {}
+async fn chosen_owner_lock_is_shared_with_versions_from_2d7e34e() {
+    for VersionWithTurns { version, .. } in VERSIONS_WITH_TURNS {
+        let server = Server::start();
+        let owner = OwnerToken::new("worker-7").unwrap();
+        let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
+        let token = token(&guard).to_string();
+        let command = [&inspect_command(&version)[..], &[REQUEST_ID]].concat();
+        let inspect = || server.query::<(String, i64, String, i64, i64, String, String)>(&command);
+        eventually("the lock is marked as held", async || inspect().6 == "h").await;
+        let (_, _, value, _, counter, id, _) = inspect();
+        assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
+        let join_args = ["worker-7", "900000", &token, "86400000", &id, "adopt"];
+        assert_eq!(run_with_id(&server, version.touch, KEYS, &join_args), [2, counter, 900_000]);
+        with_timeout(guard.extend(secs(1_200))).await.unwrap();
+        let release_args = ["worker-7", "", "", &id, &token, "0", "", ""];
+        assert_eq!(run_with_id(&server, version.release, KEYS, &release_args), [0; 0]);
+        assert!(with_timeout(guard.extend(secs(1_200))).await.unwrap_err().is_not_held());
+        assert_eq!(version.run_acquire(&server), [1, counter + 1]);
     }
-    assert_eq!(acquire_as_old_reader(&server, KEYS, OTHER_OWNER), [NEEDS_TURN_KEY]);
-    assert_eq!(acquire_as_old_reader(&server, KEYS_WITH_TURN, OTHER_OWNER)[0], YIELDED);
-    assert_eq!(release_as_old_reader(&server, OWNER), [0; 0]);
-    assert_eq!(V2D7E34E.run_acquire(&server), [NEEDS_TURN_KEY]);
-    let _writer = with_timeout(writer).await.unwrap();
-    assert_eq!(server.get(TURN_KEY), None);
 }
 
 #[tokio::test]
-async fn current_reader_yields_to_turn_of_2d7e34e_until_it_is_given_up() {
-    let server = Server::start();
-    let _reader = with_timeout(manager(&server).lock("k").shared().acquire()).await.unwrap();
-    let wait_args = [OWNER, "600000", PROPOSAL, "86400000", "", LONG_AGO];
-    assert_eq!(run_with_id(&server, V2D7E34E.acquire, KEYS_WITH_TURN, &wait_args)[0], HAS_TURN);
-    // The old writer would keep its turn by polling.
-    assert!(server.query::<bool>(&["PEXPIRE", TURN_KEY, "600000"]));
-    let request = || manager(&server).lock("k").shared();
-    let error = with_timeout(request().wait_timeout(millis(300)).acquire()).await.unwrap_err();
-    assert!(error.is_timeout(), "{error:?}");
-    assert_eq!(server.get(TURN_KEY), Some(format!("{LONG_AGO}w")));
+async fn list_of_readers_is_shared_with_old_versions() {
+    for VersionWithTurns { shared, .. } in VERSIONS_WITH_TURNS {
+        let server = Server::start();
+        let manager = manager(&server);
+        // The old version creates the list, the current one adds a line, and the old one adds another.
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS, OWNER), [1, 7]);
+        let reader = with_timeout(manager.lock("k").shared().acquire()).await.unwrap();
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS, OTHER_OWNER), [1, 7]);
 
-    run_with_id(&server, LEAVE_2D7E34E, KEYS_WITH_TURN, &[LONG_AGO, "", ""]);
-    let _second_reader = with_timeout(request().acquire()).await.unwrap();
+        // Each version rewrites the list, and keeps the lines of the other.
+        let extend_args = ["extend", OWNER, "900000", PROPOSAL, "86400000"];
+        assert_eq!(run_with_id(&server, shared, KEYS, &extend_args), [2, 7, 900_000]);
+        with_timeout(reader.extend(secs(1_200))).await.unwrap();
+        assert_eq!(release_as_old_reader(&server, shared, OTHER_OWNER), [0; 0]);
+        let reader_token = token(&reader);
+        with_timeout(reader.release()).await.unwrap();
+        assert!(server.pttl("k").is_some_and(|ttl| secs(600) < ttl && ttl < secs(901)));
+        assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
+
+        assert_eq!(release_as_old_reader(&server, shared, OWNER), [0; 0]);
+        let writer = with_timeout(manager.lock("k").acquire()).await.unwrap();
+        assert!(token(&writer) > reader_token);
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS, OWNER)[0], 0);
+    }
+}
+
+#[tokio::test]
+async fn old_reader_yields_to_turn_of_current_writer() {
+    for VersionWithTurns { version, shared, .. } in VERSIONS_WITH_TURNS {
+        let server = Server::start();
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS, OWNER), [1, 7]);
+        let mut writer = Box::pin(manager(&server).lock("k").acquire());
+        // The longer expiry keeps the turn in place while the writer is not polled.
+        let has_turn = async || server.query::<bool>(&["PEXPIRE", TURN_KEY, "600000"]);
+        tokio::select! {
+            _ = &mut writer => panic!("the lock is held"),
+            () = eventually("the writer has the turn", has_turn) => {}
+        }
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS, OTHER_OWNER), [NEEDS_TURN_KEY]);
+        assert_eq!(acquire_as_old_reader(&server, shared, KEYS_WITH_TURN, OTHER_OWNER)[0], YIELDED);
+        assert_eq!(release_as_old_reader(&server, shared, OWNER), [0; 0]);
+        assert_eq!(version.run_acquire(&server), [NEEDS_TURN_KEY]);
+        let _writer = with_timeout(writer).await.unwrap();
+        assert_eq!(server.get(TURN_KEY), None);
+    }
+}
+
+#[tokio::test]
+async fn current_reader_yields_to_turn_of_old_writer_until_it_is_given_up() {
+    for VersionWithTurns { version, leave, .. } in VERSIONS_WITH_TURNS {
+        let server = Server::start();
+        let _reader = with_timeout(manager(&server).lock("k").shared().acquire()).await.unwrap();
+        let wait_args = [OWNER, "600000", PROPOSAL, "86400000", "", LONG_AGO];
+        assert_eq!(run_with_id(&server, version.acquire, KEYS_WITH_TURN, &wait_args)[0], HAS_TURN);
+        // The old writer would keep its turn by polling.
+        assert!(server.query::<bool>(&["PEXPIRE", TURN_KEY, "600000"]));
+        let request = || manager(&server).lock("k").shared();
+        let error = with_timeout(request().wait_timeout(millis(300)).acquire()).await.unwrap_err();
+        assert!(error.is_timeout(), "{error:?}");
+        assert_eq!(server.get(TURN_KEY), Some(format!("{LONG_AGO}w")));
+
+        run_with_id(&server, leave, KEYS_WITH_TURN, &[LONG_AGO, "", ""]);
+        let _second_reader = with_timeout(request().acquire()).await.unwrap();
+    }
 }
 
 fn inspect_command(version: &Version) -> [&'static str; 5] {
