@@ -6,6 +6,7 @@ mod fixture;
 pub(crate) mod frames;
 mod monitor;
 mod no_runtime;
+mod notices;
 mod proxy;
 #[path = "../simulation/rng.rs"]
 mod rng;
@@ -22,6 +23,9 @@ pub(crate) use events::{Events, RecordedEvent};
 pub(crate) use fixture::{Fixture, manager_with_slow_node};
 pub(crate) use monitor::Monitor;
 pub(crate) use no_runtime::block_on_without_runtime;
+pub(crate) use notices::{
+    release_on_all_nodes, settle, while_waiting, without_timers, woken_by_release,
+};
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;

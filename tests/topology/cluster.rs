@@ -1,13 +1,14 @@
 //! Locks on a Redis Cluster.
 
 use std::collections::BTreeSet;
+use std::slice::from_ref;
 
 use proptest::test_runner::{Config, TestRunner};
-use redlatch::deadpool_redis::redis::Value;
-use redlatch::{Error, LockManager, Node, OwnerToken, Retry};
+use redlatch::{Error, LockManager, Node, OwnerToken};
 
 use crate::cluster_fixture::{Cluster, pool};
 use crate::contention::assert_readers_share_lock;
+use crate::notices::assert_notice_hands_over;
 use crate::support::{
     Events, Monitor, Proxy, Server, assert_no_manager_starves, error_messages, eventually, millis,
     secs, with_timeout,
@@ -398,18 +399,7 @@ async fn release_notice_reaches_subscriber_on_any_server() {
         let node = Node::from(cluster.pool()).with_notices(server.url()).unwrap();
         let timeout = secs(10);
         let manager = LockManager::single(node).node_timeout(timeout).build().unwrap();
-        let guard =
-            with_timeout(cluster.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
-        // Only a notice can wake the waiter: limited retries disable polling, and the delay outlasts the test.
-        let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
-        let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-        eventually("the waiter subscribes", async || {
-            let channels: Vec<Value> = server.query(&["PUBSUB", "CHANNELS", "{k}:released"]);
-            !channels.is_empty()
-        })
-        .await;
-        with_timeout(guard.release()).await.unwrap();
-        with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
+        assert_notice_hands_over(&cluster.manager(), &manager, from_ref(server)).await;
     }
 }
 

@@ -6,6 +6,7 @@ use redlatch::{
 
 use crate::cluster_fixture::wait_until;
 use crate::contention::assert_readers_share_lock;
+use crate::notices::assert_notice_hands_over;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels, role};
 use crate::support::{Events, Proxy, Server, eventually, millis, secs, with_timeout};
 
@@ -267,18 +268,7 @@ async fn release_notices_arrive_before_and_after_failover() {
     let node = Node::from(fixture.pool()).with_notices(fixture.servers[1].url()).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     for _ in 0..2 {
-        let guard =
-            with_timeout(fixture.manager().lock("k").ttl(secs(600)).acquire()).await.unwrap();
-        let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
-        let waiter = tokio::spawn(manager.lock("k").retry(retry).acquire());
-        eventually("the waiter subscribes", async || {
-            let channels: Vec<String> =
-                fixture.servers[1].query(&["PUBSUB", "CHANNELS", "{k}:released"]);
-            !channels.is_empty()
-        })
-        .await;
-        with_timeout(guard.release()).await.unwrap();
-        with_timeout(with_timeout(waiter).await.unwrap().unwrap().release()).await.unwrap();
+        assert_notice_hands_over(&fixture.manager(), &manager, &fixture.servers[1..]).await;
         if role(&fixture.servers[0]) == "master" {
             fixture.servers[0].kill();
             fixture.wait_for_master(&fixture.servers[1]);

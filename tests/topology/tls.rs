@@ -4,7 +4,7 @@ use redlatch::{LockManager, Node};
 
 use crate::certificate::{Certificate, tls_address};
 use crate::cluster_fixture::Cluster;
-use crate::notices::measure_handover;
+use crate::notices::assert_notice_hands_over;
 use crate::sentinel_fixture::MASTER_NAME;
 use crate::support::{Server, secs, with_timeout};
 
@@ -19,7 +19,7 @@ async fn cluster_locks_work_over_tls() {
         assert_eq!(cluster.get(&key).as_deref(), Some(guard.owner_token().as_str()));
         with_timeout(guard.release()).await.unwrap();
     }
-    measure_handover(&manager(&node), &manager(&node), &cluster.servers).await;
+    assert_notice_hands_over(&manager(&node), &manager(&node), &cluster.servers).await;
     // Without the CA and a client certificate, neither side trusts the other.
     let untrusted = Node::open(format!("rediss-cluster://{}", names[0])).unwrap();
     let error = with_timeout(manager(&untrusted).lock("k").try_acquire()).await.unwrap_err();
@@ -33,7 +33,7 @@ async fn sentinel_locks_work_over_tls() {
     let sentinel = tls_sentinel(&master, &certificate);
     let url = format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(&sentinel));
     let node = open(&url, &certificate);
-    measure_handover(&manager(&node), &manager(&node), &[master]).await;
+    assert_notice_hands_over(&manager(&node), &manager(&node), &[master]).await;
 }
 
 #[test]

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use redlatch::{Error, LockGuard, LockManager, Node, Retry};
 use tokio::task::{JoinSet, yield_now};
 
 use crate::support::{
-    Fixture, LONG_TTL, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
-    with_timeout,
+    Fixture, LONG_TTL, Server, eventually, everywhere, millis, on_servers, poll_times,
+    release_on_all_nodes, secs, with_timeout, woken_by_release,
 };
 
 everywhere!(
@@ -115,55 +116,61 @@ async fn semaphore_holders_never_exceed_permits(fixture: Fixture) {
     assert!(peak.load(Ordering::SeqCst) <= PERMITS);
 }
 
-/// A request that only a release notice can wake in time: its retry delay is very long, and limiting the retries
-/// disables fallback polling.
-fn notice_only_request(manager: &LockManager) -> redlatch::LockAnyRequest {
-    let retry = Retry::jittered(secs(500), millis(0)).max_retries(1_000);
-    manager.semaphore("s", 3).ttl(LONG_TTL).retry(retry)
+const SLOTS: [&str; 3] = ["s#0", "s#1", "s#2"];
+
+/// Locks all of [`SLOTS`] on all nodes.
+async fn hold_slots(fixture: &Fixture, holder: &LockManager) -> Vec<LockGuard> {
+    let held = holder.lock_all(SLOTS).await.unwrap().into_guards();
+    for slot in SLOTS {
+        fixture.wait_until_set(slot).await;
+    }
+    held
+}
+
+async fn wait_for_slot_subscribers(fixture: &Fixture) {
+    for slot in SLOTS {
+        fixture.wait_for_subscriber(slot).await;
+    }
 }
 
 async fn release_of_any_slot_wakes_waiter(fixture: Fixture) {
-    let holder = fixture.manager();
-    let mut held = Vec::new();
-    for _ in 0..3 {
-        held.push(notice_only_request(&holder).await.unwrap());
-    }
-    let waiter = fixture.manager();
-    for index in [1, 2, 0] {
-        let acquire = tokio::spawn(notice_only_request(&waiter).acquire());
-        assert!(notice_only_request(&waiter).try_acquire().await.unwrap_err().is_contended());
-        for slot in ["s#0", "s#1", "s#2"] {
-            fixture.wait_for_subscriber(slot).await;
-        }
-        let released = held.remove(index.min(held.len() - 1));
+    let (holder, manager) = (fixture.manager(), fixture.manager());
+    let (mut held, mut acquired) = (hold_slots(&fixture, &holder).await, Vec::new());
+    let request = || manager.semaphore("s", SLOTS.len());
+    for index in [1, 1, 0] {
+        assert!(request().try_acquire().await.unwrap_err().is_contended());
+        let released = held.remove(index);
         let slot = released.key().to_owned();
-        released.release().await.unwrap();
-        let guard = with_timeout(acquire).await.unwrap().unwrap();
+        let subscribed = wait_for_slot_subscribers(&fixture);
+        let release = release_on_all_nodes(&holder, released);
+        let guard =
+            woken_by_release(&manager, request().acquire(), subscribed, release).await.unwrap();
         assert_eq!(guard.key(), slot);
-        held.push(guard);
+        fixture.wait_until_set(&slot).await;
+        acquired.push(guard);
     }
 }
 
+/// Another manager releases the first three permits, and the waiters' own manager the next three.
 async fn semaphore_waiters_are_served_in_fifo_order(fixture: Fixture) {
-    let manager = fixture.manager();
-    let mut held = Vec::new();
-    for _ in 0..3 {
-        held.push(notice_only_request(&manager).await.unwrap());
-    }
-    let (sender, mut served) = tokio::sync::mpsc::unbounded_channel();
+    let (holder, manager) = (fixture.manager(), fixture.manager());
+    let guards = hold_slots(&fixture, &holder).await;
+    let mut held: Vec<_> = guards.into_iter().map(|guard| (&holder, guard)).collect();
+    let mut waiters = FuturesUnordered::new();
     for position in 0..6 {
-        let (request, sender) = (notice_only_request(&manager), sender.clone());
-        tokio::spawn(async move {
-            let guard = request.acquire().await.unwrap();
-            sender.send((position, guard)).unwrap();
-        });
-        yield_now().await;
+        let request = manager.semaphore("s", SLOTS.len());
+        waiters.push(async move { (position, request.await.unwrap()) });
+        assert!(poll_times(1, waiters.next()).await.is_none());
     }
     for expected in 0..6 {
-        held.remove(0).release().await.unwrap();
-        let (position, guard) = with_timeout(served.recv()).await.unwrap();
+        let (owner, released) = held.remove(0);
+        let subscribed = wait_for_slot_subscribers(&fixture);
+        let release = release_on_all_nodes(owner, released);
+        let (position, guard) =
+            woken_by_release(&manager, waiters.next(), subscribed, release).await.unwrap();
         assert_eq!(position, expected);
-        held.push(guard);
+        fixture.wait_until_set(guard.key()).await;
+        held.push((&manager, guard));
     }
 }
 

@@ -7,7 +7,9 @@ use redlatch::{LockAnyRequest, LockManager, Node, Retry};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Fixture, Server, eventually, millis, secs, with_frozen_clock, with_timeout};
+use crate::support::{
+    Fixture, Server, eventually, millis, secs, with_frozen_clock, with_timeout, without_timers,
+};
 
 #[tokio::test(start_paused = true)]
 async fn queued_readers_enter_together_in_memory() {
@@ -179,15 +181,18 @@ async fn waiter_for_permit_has_few_turns_and_gives_them_up() {
         let waiter = tokio::spawn(fixture.manager().semaphore("k", permits).acquire());
         eventually("the waiter has a turn", async || turn_count(server) > 0).await;
         // Each notice makes the waiter try that key, as if it had changed hands.
-        for index in 0..permits.min(20) {
-            let (channel, calls) = (format!("{{k#{index}}}:released"), server.script_calls());
-            eventually("the waiter has subscribed", async || {
-                server.query::<u64>(&["PUBLISH", &channel, "7"]) > 0
-            })
-            .await;
-            eventually("the waiter has tried", async || server.script_calls() > calls).await;
-            assert!(turn_count(server) <= 4);
-        }
+        without_timers(async {
+            for index in 0..permits.min(20) {
+                let (channel, calls) = (format!("{{k#{index}}}:released"), server.script_calls());
+                // A notice that arrives during a search may lead to a scan only, so publish until a script runs.
+                for release_id in (1_u64..).take_while(|_| server.script_calls() == calls) {
+                    server.command(&["PUBLISH", &channel, &release_id.to_string()]);
+                    tokio::task::yield_now().await;
+                }
+                assert!(turn_count(server) <= 4);
+            }
+        })
+        .await;
         for turn in server.query::<Vec<String>>(&["KEYS", "*{next}*"]) {
             server.command(&["PERSIST", &turn]);
         }

@@ -7,8 +7,9 @@ use redlatch::{LockManager, Node, OwnerToken, Retry, deadpool_redis};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::{
-    Fixture, MAX_WAIT, Proxy, Server, eventually, everywhere, millis, on_servers, poll_times, secs,
-    with_timeout,
+    Fixture, MAX_WAIT, Proxy, Server, eventually, everywhere, millis, on_servers, poll_times,
+    release_on_all_nodes, secs, settle, while_waiting, with_timeout, without_timers,
+    woken_by_release,
 };
 
 everywhere!(
@@ -47,26 +48,28 @@ fn slow_retry_request(manager: &LockManager) -> redlatch::LockRequest {
 
 async fn acquire_or_extend_notices_release_during_first_attempt(fixture: Fixture) {
     fixture.preload_scripts().await;
-    let manager = fixture.manager();
-    let guard = fixture.manager().lock("k").await.unwrap();
+    let (holder, manager) = (fixture.manager(), fixture.manager());
+    let guard = holder.lock("k").await.unwrap();
     fixture.wait_until_set("k").await;
     // An observer keeps the channel subscribed. Otherwise the new subscription would itself wake the waiter.
     let mut watch = manager.election("k").observe();
     with_timeout(watch.changed()).await.unwrap();
     fixture.wait_for_subscriber("k").await;
-    let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
-    let retry = Retry::jittered(secs(500), millis(0)).max_retries(5);
-    let mut acquire = Box::pin(request.retry(retry).acquire_or_extend());
-    // The first poll checks for an existing lock of this owner, and the second sends the acquire. Replies arrive in
-    // order, so once the ping returns, the reply to that step has been received.
-    for _ in 0..2 {
-        assert!(poll_times(1, &mut acquire).await.is_none());
+    without_timers(async {
+        settle(&manager).await;
+        let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
+        let mut acquire = Box::pin(request.acquire_or_extend());
+        // The first poll checks for an existing lock of this owner, and the second sends the acquire. Replies arrive in
+        // order, so once the ping returns, the reply to that step has been received.
+        for _ in 0..2 {
+            assert!(poll_times(1, &mut acquire).await.is_none());
+            drop(manager.ping().await);
+        }
+        release_on_all_nodes(&holder, guard).await;
         drop(manager.ping().await);
-    }
-    guard.release().await.unwrap();
-    fixture.wait_until_deleted("k").await;
-    drop(manager.ping().await);
-    drop(with_timeout(acquire).await.unwrap());
+        drop(acquire.await.unwrap());
+    })
+    .await;
 }
 
 /// Spawns `n` waiters, letting each join the queue before the next starts.
@@ -222,12 +225,18 @@ async fn every_unfenced_release_wakes_next_waiter(fixture: Fixture) {
 async fn release_by_other_manager_wakes_waiter_before_retry_delay(fixture: Fixture) {
     let (holder, manager) = (fixture.manager(), fixture.manager());
     for _ in 0..20 {
-        let guard = slow_retry_request(&holder).await.unwrap();
-        let waiter = tokio::spawn(slow_retry_request(&manager).acquire());
-        tokio::time::sleep(millis(5)).await;
-        guard.release().await.unwrap();
-        with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
+        assert_notice_hands_over(&fixture, &holder, &manager).await;
     }
+}
+
+async fn assert_notice_hands_over(fixture: &Fixture, holder: &LockManager, manager: &LockManager) {
+    let guard = slow_retry_request(holder).await.unwrap();
+    fixture.wait_until_set("k").await;
+    let (waiter, subscribed) =
+        (slow_retry_request(manager).acquire(), fixture.wait_for_subscriber("k"));
+    let next =
+        woken_by_release(manager, waiter, subscribed, release_on_all_nodes(holder, guard)).await;
+    release_on_all_nodes(manager, next.unwrap()).await;
 }
 
 async fn hundred_idle_waiters_send_few_commands(fixture: Fixture) {
@@ -351,21 +360,14 @@ async fn waiter_on_pool_with_notices_subscribes_and_acquires(fixture: Fixture) {
     let with_notices = |server: &Server| pooled(server).with_notices(server.url()).unwrap();
     let manager =
         || LockManager::quorum(fixture.servers().iter().map(with_notices)).build().unwrap();
-    let guard = slow_retry_request(&manager()).await.unwrap();
-    let waiter = tokio::spawn(slow_retry_request(&manager()).acquire());
-    eventually("the waiter subscribes", async || {
-        subscribed_channels(&fixture) == fixture.servers().len()
-    })
-    .await;
-    guard.release().await.unwrap();
-    let _guard = with_timeout(waiter).await.unwrap().unwrap();
+    assert_notice_hands_over(&fixture, &manager(), &manager()).await;
 }
 
 #[tokio::test]
 async fn waiter_ignores_release_in_other_database() {
     let server = Server::start();
     let node_for = |database: u8| Node::open(format!("{}/{database}", server.url())).unwrap();
-    assert_databases_are_isolated(&server, &node_for(0), &node_for(1)).await;
+    assert_databases_are_isolated(&server, node_for).await;
 }
 
 /// Notices are matched against the pool's database, not against the database in the `with_notices` URL.
@@ -376,26 +378,34 @@ async fn waiter_on_pool_ignores_release_in_other_database() {
         let pool = pooled_at(&format!("{}/{database}", server.url()));
         pool.with_notices(format!("{}/5", server.url())).unwrap()
     };
-    assert_databases_are_isolated(&server, &node_for(0), &node_for(1)).await;
+    assert_databases_are_isolated(&server, node_for).await;
 }
 
-/// Checks that releases on `other_db` consume none of the retries of a waiter on `own_db`, and that a release on
-/// `own_db` wakes it.
-async fn assert_databases_are_isolated(server: &Server, other_db: &Node, own_db: &Node) {
-    let manager = |node: &Node| LockManager::single(node.clone()).build().unwrap();
-    let guard = slow_retry_request(&manager(own_db)).await.unwrap();
-    let few = Retry::jittered(secs(500), millis(0)).max_retries(2);
-    let waiter = tokio::spawn(slow_retry_request(&manager(own_db)).retry(few).acquire());
-    eventually("the waiter subscribes", async || {
+/// Checks that a release in database 0 does not wake a waiter in database 1, and that a release in database 1 does.
+async fn assert_databases_are_isolated(server: &Server, node_for: impl Fn(u8) -> Node) {
+    let manager = |database| LockManager::single(node_for(database)).build().unwrap();
+    let rename = |from, to| {
+        let script = "redis.call('SELECT', 1) redis.call('RENAME', KEYS[1], KEYS[2])";
+        server.command(&["EVAL", script, "2", from, to]);
+    };
+    let guard = slow_retry_request(&manager(1)).await.unwrap();
+    let (waiting, other) = (manager(1), manager(0));
+    let mut waiter = Box::pin(slow_retry_request(&waiting).acquire());
+    let subscribed = eventually("the waiter subscribes", async || {
         !server.query::<Vec<String>>(&["PUBSUB", "CHANNELS"]).is_empty()
+    });
+    while_waiting(&mut waiter, subscribed).await;
+    without_timers(async {
+        while_waiting(&mut waiter, settle(&waiting)).await;
+        // While the key is away, any attempt would succeed.
+        rename("k", "away");
+        slow_retry_request(&other).await.unwrap().release().await.unwrap();
+        while_waiting(&mut waiter, settle(&waiting)).await;
+        rename("away", "k");
+        guard.release().await.unwrap();
+        waiter.await.unwrap().release().await.unwrap();
     })
     .await;
-    let other = manager(other_db);
-    for _ in 0..20 {
-        slow_retry_request(&other).await.unwrap().release().await.unwrap();
-    }
-    guard.release().await.unwrap();
-    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 pub(super) fn pooled(server: &Server) -> Node {
