@@ -57,8 +57,8 @@ pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
     Down(Outage),
-    /// A connection is being opened after `failure_count` consecutive failures. If there were any, only the request
-    /// that started the connect waits for it, and the others fail with `cause`.
+    /// A connection is being opened after `failure_count` consecutive failures. If there were any, most requests
+    /// fail with `cause` instead of waiting for it; see [`ConnectionState::route`].
     Connecting {
         failure_count: u32,
         cause: Failure,
@@ -123,7 +123,8 @@ impl ConnectionState {
     ///
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
     /// the last connection failed. In that case they fail at once, so that a dead node delays only one caller per
-    /// back-off interval.
+    /// back-off interval. The touches of held locks always wait: a batch of renewals must heal all of its locks on a
+    /// node that has returned, and not only the first.
     pub(super) fn route(&mut self, request: OutgoingRequest) -> Routing {
         debug_assert!(
             self.waiting_requests.is_empty() || self.is_connecting(),
@@ -132,11 +133,13 @@ impl ConnectionState {
         self.send_undos(&request);
         match &self.phase {
             Phase::Up(connection) => return Routing::Ready(connection.clone(), request),
-            Phase::Checking(_) | Phase::Connecting { failure_count: 0, .. } => {
+            Phase::Connecting { failure_count: 1.., cause } if !request.is_touch_of_held_lock() => {
+                return Routing::Rejected(request, cause.clone());
+            }
+            Phase::Checking(_) | Phase::Connecting { .. } => {
                 self.waiting_requests.push_back(request);
                 return Routing::Queued;
             }
-            Phase::Connecting { cause, .. } => return Routing::Rejected(request, cause.clone()),
             Phase::Down(_) => {}
         }
         match self.start_reconnect() {

@@ -181,6 +181,12 @@ impl OutgoingRequest {
         matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
     }
 
+    /// Whether the request extends, renews or heals a lock that was acquired.
+    pub(super) fn is_touch_of_held_lock(&self) -> bool {
+        let Self::Command(claim_cmd) = self else { return false };
+        matches!(claim_cmd.command(), Command::Touch { .. }) && claim_cmd.claim.was_held()
+    }
+
     /// Returns the command if it is a release.
     pub(super) const fn as_release(&self) -> Option<&ClaimCommand> {
         match self {

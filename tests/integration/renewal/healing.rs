@@ -3,7 +3,7 @@
 use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
 use tokio::time::sleep;
 
-use crate::support::{Fixture, eventually, millis, secs};
+use crate::support::{Fixture, LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, secs};
 
 type Kind = fn(LockRequest) -> LockRequest;
 
@@ -306,4 +306,26 @@ async fn parallel_try_extends_with_different_ttls_all_succeed() {
         });
     }
     tasks.join_all().await;
+}
+
+/// The first touch of the batch starts the reconnect, and the others arrive while it runs.
+#[tokio::test]
+async fn first_extend_or_renewal_after_node_returns_heals_every_lock_of_set() {
+    let (keys, interval) = (["a", "b", "c", "d"], 3 * MAX_WAIT);
+    for is_renewed in [false, true] {
+        let fixture = Fixture::with_servers(3);
+        let (manager, returning) = (fixture.manager(), &fixture.servers()[2]);
+        returning.kill();
+        let request = manager.lock_all(keys);
+        let request = if is_renewed { request.auto_renew_every(interval) } else { request };
+        let set = request.try_acquire().await.unwrap();
+        assert!(manager.ping().await[2].round_trip().is_err());
+        returning.restart();
+        advance_clock(interval).await;
+        if !is_renewed {
+            set.extend(LONG_TTL).await.unwrap();
+        }
+        let is_healed = async || keys.iter().all(|key| returning.get(key).is_some());
+        eventually("the node has every lock", is_healed).await;
+    }
 }
