@@ -465,6 +465,8 @@ pub struct NodeError {
 enum ErrorClass {
     /// The error may go away by itself.
     Transient,
+    /// A connection that was open has closed, so a retry may succeed at once.
+    Disconnect,
     /// The error persists until an operator fixes it.
     Permanent,
     /// The manager was built with an invalid setting.
@@ -483,6 +485,12 @@ impl NodeError {
         self
     }
 
+    /// Marks the error as the end of a connection that was open.
+    pub(crate) const fn into_disconnect(mut self) -> Self {
+        self.class = ErrorClass::Disconnect;
+        self
+    }
+
     /// Marks the error as one that retrying cannot fix.
     pub(crate) const fn into_permanent(mut self) -> Self {
         self.class = ErrorClass::Permanent;
@@ -497,7 +505,11 @@ impl NodeError {
 
     /// Whether the error persists until an operator fixes it or the settings change, so that retrying is useless.
     pub(crate) const fn is_permanent(&self) -> bool {
-        !matches!(self.class, ErrorClass::Transient)
+        matches!(self.class, ErrorClass::Permanent | ErrorClass::Config)
+    }
+
+    pub(crate) const fn is_disconnect(&self) -> bool {
+        matches!(self.class, ErrorClass::Disconnect)
     }
 
     /// What is wrong with the manager's settings, if that is the cause.

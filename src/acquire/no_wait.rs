@@ -6,6 +6,9 @@
 //!
 //! A holder looks like a split if one of its nodes is down and the others are no majority. The retries therefore end
 //! after one node timeout.
+//!
+//! An attempt that lacks a majority because an open connection has closed is retried in the same way. A node may have
+//! granted that attempt, and its release may be late, so from then on refusals are retried too.
 
 use std::{
     future::{Future, poll_fn},
@@ -29,7 +32,7 @@ use super::{
 };
 use crate::{
     engine::{Engine, claim_guard::ClaimGuard},
-    error::Result,
+    error::{Error, Result},
     metrics::AcquireMetrics,
     rt::random,
     types::{backoff::Backoff, node_set::NodeSet},
@@ -64,7 +67,7 @@ pub(crate) async fn try_acquire(
     result
 }
 
-/// Makes an attempt, and repeats it while the votes are split. Updates `params` for each attempt.
+/// Makes an attempt, and repeats it after a split vote or a closed connection. Updates `params` for each attempt.
 pub(super) async fn attempt_retrying_splits(
     engine: &Arc<Engine>,
     spec: &mut LockSpec,
@@ -102,7 +105,7 @@ pub(crate) async fn try_acquire_all(
         let failures = outcomes
             .iter()
             .enumerate()
-            .filter_map(|(index, outcome)| Some((outcome.as_ref().err()?.is_split, index)));
+            .filter_map(|(index, outcome)| Some((is_retryable(outcome.as_ref().err()?), index)));
         let Some((_, index)) = failures.min() else { break outcomes };
         let Err(failure) = outcomes.remove(index) else { continue };
         match retries.on_failure(failure) {
@@ -148,6 +151,18 @@ async fn attempt_all(
     .await
 }
 
+/// Whether the attempt has shown neither a holder nor an outage.
+fn is_retryable(failure: &AttemptError) -> bool {
+    failure.is_split || is_interrupted(&failure.error)
+}
+
+/// Whether a majority may have replied, had no connection closed.
+fn is_interrupted(error: &Error) -> bool {
+    let Error::Unavailable { needed, reached, nodes, unheard, .. } = error else { return false };
+    let closed_count = nodes.iter().filter(|node| node.is_disconnect()).count();
+    closed_count > 0 && reached + unheard + closed_count >= *needed
+}
+
 /// Decides whether and when to repeat a failed attempt.
 struct SplitRetries {
     /// The time allowed for retries, counted from the first failure.
@@ -156,13 +171,15 @@ struct SplitRetries {
     deadline: Option<Instant>,
     attempt_started: Instant,
     retry_count: u32,
+    /// Whether a closed connection has interrupted an attempt, whose key may then refuse the later ones.
+    was_interrupted: bool,
     /// The failure to report if the retries end without a result.
     reported_failure: Option<Box<AttemptError>>,
 }
 
 struct NextAttempt {
     due: Instant,
-    /// The nodes that have failed. Waiting for a hung node again would use up the time for retries.
+    /// The nodes that have failed in a split vote. Waiting for a hung node again would use up the time for retries.
     skipped_nodes: NodeSet,
 }
 
@@ -173,6 +190,7 @@ impl SplitRetries {
             deadline,
             attempt_started: Instant::now(),
             retry_count: 0,
+            was_interrupted: false,
             reported_failure: None,
         }
     }
@@ -187,17 +205,22 @@ impl SplitRetries {
         let window = BACKOFF.delay(self.retry_count).max(min_window).min(self.timeout / 4);
         let due = now + MIN_DELAY + window.mul_f64(random::unit());
 
-        let AttemptError { is_split, failed_nodes, .. } = failure;
+        let error = &failure.error;
+        self.was_interrupted |= is_interrupted(error);
+        let may_be_own_key = self.was_interrupted && error.is_contended() && !error.is_done();
+        let should_retry = is_retryable(&failure) || may_be_own_key;
+        let skipped_nodes =
+            if failure.is_split { failure.failed_nodes } else { NodeSet::default() };
         // A retry leaves nodes out and may be cut short, so its node errors matter only if they show a new outage.
-        let is_inconclusive = failure.error.is_unavailable() && (is_split || now >= deadline);
+        let is_inconclusive = error.is_unavailable() && (should_retry || now >= deadline);
         let earlier = self.reported_failure.take().filter(|_| is_inconclusive);
         let failure = earlier.unwrap_or_else(|| failure.into());
-        if !is_split || due >= deadline {
+        if !should_retry || due >= deadline {
             return Err(failure);
         }
         self.reported_failure = Some(failure);
         self.attempt_started = due;
         self.retry_count += 1;
-        Ok(NextAttempt { due, skipped_nodes: failed_nodes })
+        Ok(NextAttempt { due, skipped_nodes })
     }
 }

@@ -229,9 +229,10 @@ impl Connection {
                 drop(pipeline);
                 self.deliver(request, &mut replies, deferred);
             }
-            Err(failure) => {
+            Err(mut failure) => {
                 if failure.breaks_connection() {
                     if self.connection_id.is_single_server {
+                        failure = failure.into_disconnect();
                         pipeline.mark_broken(&failure);
                     } else if failure.is_cluster_unreachable() {
                         // The whole cluster is at fault, and not just one shard.

@@ -40,7 +40,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
     pub(super) fn new(connection: Arc<Connection>, reader: R, read_buffer: Vec<u8>) -> Self {
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
-        let exit_cause = RedisError::from(io::Error::from(io::ErrorKind::BrokenPipe)).into();
+        let exit_cause = Failure::closed();
         Self {
             connection,
             reader,
@@ -73,7 +73,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
                 Ok(_) if self.dispatch_replies() => {}
                 Ok(_) => return false,
                 Err(error) => {
-                    self.exit_cause = RedisError::from(error).into();
+                    self.exit_cause = Failure::from(RedisError::from(error)).into_disconnect();
                     return false;
                 }
             }
@@ -95,7 +95,7 @@ impl<R: AsyncRead + Unpin> NativeDriver<R> {
         }
         self.has_yielded = false;
         if let Poll::Ready(Err(error)) = pipeline.write(cx) {
-            self.exit_cause = RedisError::from(error).into();
+            self.exit_cause = Failure::from(RedisError::from(error)).into_disconnect();
             return Poll::Ready(());
         }
         if pipeline.is_done() {

@@ -148,6 +148,7 @@ impl RedisRsDriver {
                     Poll::Pending => self.calls.push(call),
                     // The connection had already closed, so the request was not sent and can use the next connection.
                     Poll::Ready((seq, Err(failure))) if failure.breaks_connection() => {
+                        let failure = failure.into_disconnect();
                         unsent_requests.extend(connection.reclaim_unsent(seq, &failure));
                     }
                     Poll::Ready((seq, replies)) => {
@@ -208,7 +209,7 @@ impl RedisRsDriver {
 
 impl Drop for RedisRsDriver {
     fn drop(&mut self) {
-        self.connection.fail_all(&Failure::NotConnected, &mut self.deferred);
+        self.connection.fail_all(&Failure::closed(), &mut self.deferred);
         self.connection.context.run_deferred(&mut self.deferred);
     }
 }

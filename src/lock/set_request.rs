@@ -122,7 +122,7 @@ impl LockSetRequest {
     }
 
     /// Tries all locks at once, and takes either all of them or none. Like [`LockRequest::try_acquire`], it does not
-    /// wait for a holder, but retries if simultaneous requests split the votes.
+    /// wait for a holder, but retries if simultaneous requests split the votes or a connection closes.
     ///
     /// # Cancel safety
     ///

@@ -3,7 +3,7 @@
 //!
 //! The codes and messages are those of Redis 6.2, 7.0, 7.2 and 8, and of Valkey 8 and 9.
 
-use std::{borrow::Cow, fmt::Display, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt::Display, io, sync::Arc, time::Duration};
 
 use redis::{ErrorKind, RedisError};
 
@@ -114,6 +114,12 @@ pub(crate) enum Failure {
     MismatchedReply,
     #[error("not connected yet")]
     NotConnected,
+    /// A connection was open and has ended with this error. A new one may work at once.
+    #[error("{0}")]
+    Disconnected(Box<Self>),
+    /// The node's vote does not count, because the server may have restarted since (safety rule 4 in docs/proofs.md).
+    #[error("the connection was closed after its vote")]
+    DiscardedVote,
     /// The peer does not speak RESP. Holds the start of its response.
     #[error("not a Redis server: it answered {0:?}")]
     NotRedis(String),
@@ -238,6 +244,17 @@ impl Failure {
     /// Whether nothing listens at the node's address.
     pub(crate) fn is_connection_refusal(&self) -> bool {
         matches!(self, Self::Redis(error) if error.is_connection_refusal())
+    }
+
+    /// Marks an I/O error that has ended an open connection. Other failures are returned unchanged.
+    pub(crate) fn into_disconnect(self) -> Self {
+        let is_io_error = matches!(&self, Self::Redis(error) if error.is_io_error());
+        if is_io_error && !self.is_permanent() { Self::Disconnected(self.into()) } else { self }
+    }
+
+    /// The failure of a connection that has ended without an error.
+    pub(crate) fn closed() -> Self {
+        Self::Redis(io::Error::from(io::ErrorKind::BrokenPipe).into()).into_disconnect()
     }
 
     /// Whether the manager was built with a wrong setting.

@@ -3,6 +3,7 @@
 mod acl;
 mod auth;
 mod bad_node;
+mod closed;
 mod diagnosis;
 mod half_open;
 mod lost_login;
