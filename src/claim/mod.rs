@@ -227,17 +227,21 @@ impl Claim {
     }
 
     /// Discards the votes that arrived on a connection that has since been replaced, because the node may have
-    /// restarted and lost its data (safety rule 4). Returns whether there were any such votes.
+    /// restarted and lost its data (safety rule 4). `check` returns the error to record for such a connection.
+    /// Returns whether there were any such votes.
     pub(crate) fn discard_disconnected_votes(
         &self,
-        is_current: impl Fn(usize, ConnectionId) -> bool,
+        check: impl Fn(usize, ConnectionId) -> Result<(), NodeError>,
     ) -> bool {
-        // Call `is_current` with the claim unlocked: a connection's mutex comes before the claim's in the lock order.
-        let mut votes = self.read(ClaimState::vote_connections);
-        votes.retain(|(node, connection_id)| !is_current(*node, *connection_id));
-        let state = &mut lock(&self.inner).state;
-        votes.iter().for_each(|(node, connection_id)| state.discard_vote(*node, *connection_id));
-        !votes.is_empty()
+        let mut has_discarded = false;
+        for (node, connection_id) in self.read(ClaimState::vote_connections) {
+            // Call `check` with the claim unlocked: a connection's mutex comes before the claim's in the lock order.
+            if let Err(error) = check(node, connection_id) {
+                lock(&self.inner).state.discard_vote(node, connection_id, error);
+                has_discarded = true;
+            }
+        }
+        has_discarded
     }
 
     // The lease

@@ -281,10 +281,10 @@ impl NodeState {
         }
     }
 
-    /// Discards the node's vote. The node may still have the key, so it still gets a release.
-    pub(super) fn discard_vote(&mut self) {
+    /// Replaces the node's vote with `error`. The node may still have the key, so it still gets a release.
+    pub(super) fn discard_vote(&mut self, error: NodeError) {
         self.vote.valid_until = None;
-        self.last_reply = LastReply::Nothing;
+        self.last_reply = LastReply::Failed(error.into());
         self.confirmed_round = NO_ROUND;
     }
 

@@ -332,9 +332,14 @@ impl ClaimState {
     }
 
     /// Discards the vote of `node`, unless the node has replied on another connection since.
-    pub(super) fn discard_vote(&mut self, node: usize, connection_id: ConnectionId) {
+    pub(super) fn discard_vote(
+        &mut self,
+        node: usize,
+        connection_id: ConnectionId,
+        error: NodeError,
+    ) {
         if self.node_states[node].connection_id() == connection_id {
-            self.node_states[node].discard_vote();
+            self.node_states[node].discard_vote(error);
         }
     }
 

@@ -302,6 +302,11 @@ impl Node {
         NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
+    /// Creates the error for a vote whose connection is no longer in use.
+    pub(crate) fn discarded_vote_error(&self) -> NodeError {
+        NodeError::new(&self.name, Failure::DiscardedVote).into_disconnect()
+    }
+
     /// Whether the node is a cluster, which requires all keys of a command to be in one hash slot.
     pub(crate) const fn is_cluster(&self) -> bool {
         matches!(&self.kind, Kind::Redis(connector) if connector.is_cluster())

@@ -367,9 +367,11 @@ async fn stale_reply_to_older_round_is_ignored() {
 #[tokio::test(start_paused = true)]
 async fn votes_from_closed_connections_are_discarded() {
     let claim = granted(NO_ID);
-    assert!(!claim.discard_disconnected_votes(|_, _| true));
+    assert!(!claim.discard_disconnected_votes(|_, _| Ok(())));
     assert_eq!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
-    assert!(claim.discard_disconnected_votes(|node, _| node != 1));
+    let check = |node, _| if node == 1 { Err(timeout_error()) } else { Ok(()) };
+    assert!(claim.discard_disconnected_votes(check));
+    assert_eq!(claim.read(ClaimState::summary_of_all_rounds).errors.len(), 1);
     assert_ne!(claim.read(ClaimState::choose_token), TokenChoice::Agreed(7));
     assert!(!claim.try_hold(7, TTL));
 }

@@ -249,11 +249,17 @@ async fn vote_from_server_restarted_before_quorum_is_discarded() {
             proxies[0].accepted() > connections
         })
         .await;
+        // Keeps the retries from winning a majority.
+        proxies[0].reject_scripts("LOADING Redis is loading the dataset in memory");
         proxies[2].heal();
         proxies[1].disconnect_all();
     };
     let (acquired, ()) = with_timeout(join(manager.lock("k").try_acquire(), restart)).await;
-    assert!(acquired.unwrap_err().is_unavailable());
+    let error = acquired.unwrap_err();
+    assert!(error.is_unavailable(), "{error}");
+    let restarted = error.node_errors().iter().find(|it| proxies[0].url().ends_with(it.node()));
+    let cause = restarted.and_then(std::error::Error::source).map(ToString::to_string);
+    assert_eq!(cause.as_deref(), Some("the connection was closed after its vote"), "{error}");
 }
 
 /// How many times each task enters the critical section.
