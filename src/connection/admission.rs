@@ -56,12 +56,17 @@ impl Shared {
     pub(super) async fn connect_and_check(
         &self,
         id: ConnectId,
+        failure_count: u32,
     ) -> Result<(Connected, Admission), Failure> {
         let pending_check = self.duplicates.start_check(self.context.index, id);
-        let mut connected =
-            self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
-        self.context.database.record(connected.connection.database());
-        let runs = self.fetch_runs_if_needed(&mut connected).await?;
+        let connect = || async {
+            let mut connected =
+                self.connector.connect(&self.diagnoser, self.context.node_timeout).await?;
+            self.context.database.record(connected.connection.database());
+            let runs = self.fetch_runs_if_needed(&mut connected).await?;
+            Ok((connected, runs))
+        };
+        let (connected, runs) = self.hedge(failure_count, connect).await?;
         // The quarantine is computed from the time of the reply, not of the request, so that it cannot end too early:
         // the server may have read its uptime just before replying.
         let quarantined_until = self.quarantined_until(&runs)?;

@@ -200,6 +200,17 @@ impl ManagedConnection {
         }
     }
 
+    /// If the node is down and the back-off has elapsed, connects and waits for the result.
+    pub(crate) async fn connect(&self) {
+        let mut finished = pin!(self.shared.connect_finished.notified());
+        finished.as_mut().enable();
+        let connect_attempt = lock(&self.shared.state).start_reconnect();
+        if let Ok(connect_attempt) = connect_attempt {
+            self.shared.connect(connect_attempt);
+            finished.await;
+        }
+    }
+
     /// Reconnects whenever the node is down and the back-off has elapsed. Callers await this future while they wait for
     /// the node to recover.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
@@ -352,10 +363,14 @@ impl Shared {
         self.time_out_waiting_requests();
     }
 
+    /// The failure for a connect that is still running after the node timeout.
+    fn overdue_connect_failure(&self) -> Failure {
+        self.diagnoser.explain_timeout(self.connector.timeout_failure(self.context.node_timeout))
+    }
+
     /// Fails the requests that have waited longer than the node timeout for a connection.
     fn time_out_waiting_requests(&self) {
-        let failure = self.connector.timeout_failure(self.context.node_timeout);
-        let failure = self.diagnoser.explain_timeout(failure);
+        let failure = self.overdue_connect_failure();
         let now = clock::now();
         let mut timed_out_requests = Vec::new();
         let mut state = lock(&self.state);

@@ -4,8 +4,14 @@
 //! A *health check* is a `PING` on a connection that has been idle.
 
 use std::{
-    collections::VecDeque, convert::Infallible, future::poll_fn, mem, pin::pin, sync::Arc,
-    task::Poll, time::Duration,
+    collections::VecDeque,
+    convert::Infallible,
+    future::{pending, poll_fn},
+    mem,
+    pin::pin,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
 };
 
 use redis::cmd;
@@ -28,7 +34,7 @@ use super::{
 use crate::{
     claim::command::ConnectionId,
     protocol::error::Failure,
-    rt::{self, lock},
+    rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::{Connected, FailoverWatch, redis_rs::RawConnection},
     types::{backoff::Backoff, retry::jitter},
@@ -204,8 +210,29 @@ impl ConnectionState {
     pub(super) fn keep_retired(&mut self, connection: Arc<Connection>) {
         // Wake the driver if necessary: it may have nothing left to do and be able to exit.
         connection.flush();
-        self.retired_connections.retain(|connection| !connection.is_broken());
+        self.retired_connections
+            .retain(|kept| !kept.is_broken() && !Arc::ptr_eq(kept, &connection));
         self.retired_connections.push(connection);
+    }
+
+    /// Retires a connection that has not passed its health check. Commands that are unanswered on it must be undone there.
+    fn retire_dead(&mut self, connection: Arc<Connection>) {
+        connection.mark_replaced();
+        self.keep_retired(connection);
+        self.waiting_requests.iter().for_each(|request| self.send_undos(request));
+    }
+
+    /// Treats the running connect like one that follows a failure.
+    fn on_connect_overdue(&mut self, cause: Failure) {
+        let failure_count = match &self.phase {
+            Phase::Connecting { failure_count, .. } => (*failure_count).max(1),
+            Phase::Checking(connection) => {
+                self.retire_dead(connection.clone());
+                1
+            }
+            Phase::Up(_) | Phase::Down(_) => return,
+        };
+        self.phase = Phase::Connecting { failure_count, cause };
     }
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
@@ -290,6 +317,46 @@ impl Shared {
         }
     }
 
+    /// Counts a node of a quorum as failed once its connect has taken the node timeout, so that split votes do not wait
+    /// for it during the whole connect. The requests of a single node have no alternative, and keep waiting.
+    async fn mark_down_when_overdue(&self) -> Infallible {
+        if self.duplicates.has_multiple_nodes() {
+            stall_tolerant_timeout(self.context.node_timeout, pending::<()>()).await;
+            let cause = self.overdue_connect_failure();
+            lock(&self.state).on_connect_overdue(cause.clone());
+            self.context.reachability.mark_down(DownReason::Unreachable, &cause);
+        }
+        pending().await
+    }
+
+    /// Awaits `connect`. If that takes longer than the node timeout, also makes further tries beside it, one at a time
+    /// and each limited to the node timeout.
+    ///
+    /// A distant server needs the first try's long timeout. But if that try's packets were dropped, it may not notice for
+    /// seconds that the server is back. A discovery opens many connections, and is not repeated.
+    pub(super) async fn hedge<T, F: Future<Output = Result<T, Failure>> + Send>(
+        &self,
+        mut failure_count: u32,
+        connect: impl Fn() -> F + Sync,
+    ) -> Result<T, Failure> {
+        let node_timeout = self.context.node_timeout;
+        let further_tries = async {
+            sleep(node_timeout).await;
+            loop {
+                failure_count = failure_count.saturating_add(1);
+                sleep(backoff(failure_count)).await;
+                if let Ok(Ok(connected)) = timeout(node_timeout, Box::pin(connect())).await {
+                    return connected;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(connect()) => result,
+            connected = further_tries, if !self.connector.has_failover() => Ok(connected),
+        }
+    }
+
     /// Runs a health check on `idle_connection`. Opens a new connection if there is none to check or the check fails.
     ///
     /// If the check is slow, a new connection is opened in parallel, and whichever is ready first is used. A server
@@ -323,7 +390,7 @@ impl Shared {
         id: ConnectId,
         failure_count: u32,
     ) -> Result<Arc<Connection>, Failure> {
-        let (connected, admission) = self.connect_and_check(id).await?;
+        let (connected, admission) = self.connect_and_check(id, failure_count).await?;
         Ok(self.establish(connected, failure_count, admission))
     }
 
@@ -436,6 +503,7 @@ impl ConnectGuard {
             biased;
             () = superseded => return,
             opened = shared.connector.with_connect_timeout(shared.context.node_timeout, opened) => opened,
+            never = shared.mark_down_when_overdue() => match never {},
             never = shared.keep_timing_out_waiting_requests() => match never {},
         };
         self.result = Some(opened.map_err(|failure| shared.diagnoser.explain_timeout(failure)));
@@ -480,13 +548,12 @@ impl ConnectGuard {
             tracing::debug!(target: targets::NODE, %node, "idle connection was dead");
         }
         let mut state = lock(&shared.state);
-        let waiting_requests = mem::take(&mut state.waiting_requests);
         if let Some(dead_connection) = dead_connection {
-            dead_connection.mark_replaced();
-            state.keep_retired(dead_connection);
-            // Commands that are unanswered on the dead connection must be undone on that connection.
-            waiting_requests.iter().for_each(|request| state.send_undos(request));
+            state.retire_dead(dead_connection);
         }
+        let waiting_requests = mem::take(&mut state.waiting_requests);
+        let had_failed = failure_count > 0
+            || matches!(state.phase, Phase::Connecting { failure_count: 1.., .. });
         let (rejected, is_up) = match result {
             Ok(connection) => {
                 let rejected = connection.send_all(waiting_requests);
@@ -515,7 +582,7 @@ impl ConnectGuard {
         shared.connect_finished.notify_waiters();
         // Call `on_reconnect` only if the node has recovered from failures. If a connection was merely replaced, the
         // waiters that the callback wakes would get the same result as before, and cause yet another reconnect.
-        if is_up && failure_count > 0 {
+        if is_up && had_failed {
             (shared.on_reconnect)();
         }
     }

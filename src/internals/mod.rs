@@ -7,7 +7,9 @@ pub mod parsers;
 
 use std::time::Duration;
 
-use crate::{Error, engine::outage::QuorumHealth};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+
+use crate::{Error, LockManager, engine::outage::QuorumHealth};
 
 // Earlier versions exported the parsers under this name.
 #[cfg(feature = "model")]
@@ -29,6 +31,23 @@ pub const DEFAULT_OUTAGE_TIMEOUT: Duration = crate::acquire::policy::DEFAULT_OUT
 pub fn is_outage(error: &Error) -> bool {
     error.is_unavailable()
         && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
+}
+
+/// Opens the first connection to each node, and waits until each is open or has failed.
+pub async fn connect_all(manager: &LockManager) {
+    let quorum = &manager.engine().quorum;
+    join_all((0..quorum.node_count()).map(|node| quorum.client(node).connect())).await;
+}
+
+/// Like [`connect_all`], but waits only until a majority is connected or no longer can be.
+pub async fn connect_majority(manager: &LockManager) {
+    let quorum = &manager.engine().quorum;
+    let mut connects: FuturesUnordered<_> =
+        (0..quorum.node_count()).map(|node| quorum.client(node).connect()).collect();
+    let mut missing_count = quorum.majority_size();
+    while (1..=connects.len()).contains(&missing_count) {
+        missing_count -= usize::from(connects.next().await == Some(true));
+    }
 }
 
 /// Parsers for environment variables and files.

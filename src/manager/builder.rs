@@ -109,7 +109,10 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long one node may take to answer a command or to accept a connection. Default: 500 ms.
+    /// Sets how long one node may take to answer a command. Default: 500 ms.
+    ///
+    /// Connecting may take 5 s, or four times this timeout if that is longer. A command that waits for the connection
+    /// still fails after this timeout, but the connect continues for later commands and for the retries of `acquire`.
     ///
     /// Time that a command spends queued behind this manager's earlier commands does not count, as long as the node
     /// keeps answering them.

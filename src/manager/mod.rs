@@ -88,7 +88,6 @@ pub struct LockManager {
 }
 
 impl LockManager {
-    #[cfg(test)]
     pub(crate) const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }

@@ -259,6 +259,14 @@ impl NodeClient {
         }
     }
 
+    /// Opens the first connection, which may take longer than a request waits. Returns whether the node is up.
+    pub(crate) async fn connect(&self) -> bool {
+        if let Backend::Redis(connection, _) = &self.backend {
+            connection.connect().await;
+        }
+        self.is_up()
+    }
+
     /// Reconnects whenever the node is down and the back-off has elapsed, for as long as this future is polled.
     pub(crate) async fn keep_reconnecting(&self) -> Infallible {
         match &self.backend {

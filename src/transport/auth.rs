@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep_until};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use tokio_rustls::client::TlsStream;
 
-use super::DISCOVERY_TIMEOUT;
+use super::MIN_CONNECT_TIMEOUT;
 #[cfg(feature = "tls-rustls")]
 use super::certificate_files::CertificateFiles;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
@@ -298,7 +298,7 @@ impl SharedFetch {
     /// Whether a new connect may use this fetch: its result is cached, or it is still running and is not overdue.
     fn is_reusable(&self) -> bool {
         self.is_cached
-            || self.result.peek().is_none() && self.started_at.elapsed() < DISCOVERY_TIMEOUT
+            || self.result.peek().is_none() && self.started_at.elapsed() < MIN_CONNECT_TIMEOUT
     }
 }
 

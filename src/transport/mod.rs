@@ -54,8 +54,14 @@ use crate::{
     rt::timeout::timeout_with_tick,
 };
 
-/// The minimum time allowed for a connect that must first discover servers or fetch credentials.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum time allowed for a connect.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout for connecting. It is longer than the node timeout, because TCP, TLS, the login and any discovery each
+/// take round trips. A request that is waiting for the connection still fails after the node timeout.
+fn connect_timeout(node_timeout: Duration) -> Duration {
+    MIN_CONNECT_TIMEOUT.max(node_timeout.saturating_mul(4))
+}
 
 /// A Redis deployment, and how to connect to it.
 #[derive(Clone)]
@@ -234,29 +240,14 @@ impl Connector {
         self.is_pool() && self.has_failover()
     }
 
-    /// The timeout for connecting. It is longer than the node timeout for a Cluster or Sentinel, where discovery needs
-    /// several round trips, and with a credentials provider, which may call a remote service. A request that is waiting
-    /// for the connection still fails after the node timeout.
-    pub(crate) fn connect_timeout(&self, node_timeout: Duration) -> Duration {
-        let needs_lookup = match self {
-            Self::Standalone(_, auth) => auth.provider.is_some(),
-            _ => self.has_failover(),
-        };
-        if needs_lookup {
-            DISCOVERY_TIMEOUT.max(node_timeout.saturating_mul(4))
-        } else {
-            node_timeout
-        }
-    }
-
-    /// Awaits `connect` for the [`connect_timeout`](Self::connect_timeout). If a DNS lookup is running by then, the
+    /// Awaits `connect` for the [`connect_timeout`]. If a DNS lookup is running by then, the
     /// lookup gets its own timeout, and the rest of the connect gets a full timeout after it.
     pub(crate) async fn with_connect_timeout<T>(
         &self,
         node_timeout: Duration,
         connect: impl Future<Output = Result<T, Failure>> + Send,
     ) -> Result<T, Failure> {
-        let timeout = self.connect_timeout(node_timeout);
+        let timeout = connect_timeout(node_timeout);
         let limit = timeout.saturating_mul(2).saturating_add(dns::LOOKUP_TIMEOUT);
         let mut was_resolving = false;
         let keep_waiting = || {

@@ -11,7 +11,7 @@ use deadpool_redis::sentinel::Pool;
 use redis::{InfoDict, aio::MultiplexedConnection, cmd};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Connected, DISCOVERY_TIMEOUT, pool, redis_rs::RawConnection, trust_store};
+use super::{Connected, MIN_CONNECT_TIMEOUT, pool, redis_rs::RawConnection, trust_store};
 use crate::protocol::error::Failure;
 
 /// How often the connected master's number of replicas is read.
@@ -54,7 +54,7 @@ async fn wait_for_failover(pool: Pool, mut master: MultiplexedConnection) {
             // Only a promoted replica of this master counts as a failover. A different server alone would not prove
             // one, because a stale Sentinel may direct the pool to an earlier master.
             if let Ok(Some(previous_id)) =
-                timeout(DISCOVERY_TIMEOUT, previous_replication_id(&pool)).await
+                timeout(MIN_CONNECT_TIMEOUT, previous_replication_id(&pool)).await
                 && info.get("master_replid") == Some(previous_id)
             {
                 return;

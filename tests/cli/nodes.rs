@@ -1,7 +1,7 @@
 //! Selecting and reaching the servers, and keeping their passwords out of the output.
 
 use crate::process::{bare_command, redlatch, run, run_on};
-use crate::support::Server;
+use crate::support::{Proxy, Server, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
@@ -259,4 +259,15 @@ async fn duplicate_server_is_rejected_before_command_runs() {
     let ended = run(bare_command(&args)).await;
     ended.assert_code(64).assert_stderr(&server.name()).assert_stderr(&alias);
     assert_eq!(ended.out, "");
+}
+
+#[tokio::test]
+async fn commands_reach_server_whose_handshake_takes_longer_than_node_timeout() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    proxy.delay_handshakes(secs(1));
+    let options = ["--nodes", &proxy.url(), "--node-timeout", "500ms"];
+    for args in [&["ping"][..], &["doctor"], &["list"], &["run", "-n", "k", "--", "true"]] {
+        run(bare_command(&[&options, args].concat())).await.assert_code(0);
+    }
 }

@@ -257,6 +257,17 @@ async fn hanging_master_of_first_sentinel_is_skipped() {
     assert_locks_on(&manager.build().unwrap(), &new).await;
 }
 
+#[tokio::test]
+async fn sentinel_with_handshake_longer_than_poll_timeout_is_reached() {
+    let master = Server::start();
+    let sentinel = fixed_sentinel(&master, 0);
+    let proxy = Proxy::start(&sentinel);
+    proxy.delay_handshakes(millis(1_500));
+    let node = Node::sentinel([proxy.url()], MASTER_NAME).unwrap();
+    let manager = LockManager::single(node).node_timeout(millis(500)).outage_patience(MAX_WAIT);
+    assert_locks_on(&manager.build().unwrap(), &master).await;
+}
+
 /// Two writable masters with one Sentinel each, and three Sentinel addresses that all lead to the stale one at first.
 struct SplitBrain {
     old: Server,

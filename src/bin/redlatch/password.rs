@@ -64,7 +64,7 @@ impl Password {
         Self(Arc::new(Fetcher { command, time_limit, last_fetch: Mutex::default() }))
     }
 
-    /// Runs the command in advance, because it may take longer than the node timeout allows for connecting. The first
+    /// Runs the command in advance, because it may take longer than a request waits for a connection. The first
     /// connection to each node then uses the result, or reports its error.
     pub(crate) async fn prefetch(&self) {
         let _result = self.0.fetch(0).result.await;

@@ -19,15 +19,20 @@ use redis::{
     aio::{AsyncPushSender, MultiplexedConnection},
     cmd, from_redis_value,
 };
-use tokio::{runtime::Handle, sync::mpsc, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 
 use self::{
-    poller::Poller,
+    poller::{PollTimeouts, Poller},
     reports::{Master, Reports},
 };
 use super::{
-    Connected, DISCOVERY_TIMEOUT, FailoverWatch,
+    Connected, FailoverWatch,
     auth::AuthConfig,
+    connect_timeout,
     diagnose::ConnectDiagnoser,
     dns, is_tls,
     redis_rs::RawConnection,
@@ -202,7 +207,10 @@ impl Sentinel {
         node_timeout: Duration,
     ) -> Result<(T, FailoverWatch), Failure> {
         let step_timeout = node_timeout.saturating_mul(2);
-        let mut poller = Poller::new(self, step_timeout);
+        let started_at = Instant::now();
+        // The rest of the connect timeout is for the master, or for reporting which Sentinel has failed.
+        let connect = connect_timeout(node_timeout) / 4 * 3;
+        let mut poller = Poller::new(self, PollTimeouts { connect, query: step_timeout });
         poller
             .update_until(|reports| reports.best_master().is_some() || reports.is_complete())
             .await;
@@ -219,10 +227,13 @@ impl Sentinel {
         let mut last_failure = None;
         loop {
             let Some(master) = self.next_candidate(&poller.reports, &tried) else {
-                if poller.reports.is_complete() {
+                // Once a master has failed, a silent Sentinel must not delay the next connect for its whole timeout.
+                let time_left = step_timeout.saturating_sub(started_at.elapsed());
+                if poller.reports.is_complete()
+                    || timeout(time_left, poller.update()).await.is_err()
+                {
                     return Err(last_failure.unwrap_or_else(|| poller.reports.failure()));
                 }
-                poller.update().await;
                 continue;
             };
             tried.push(master.address.clone());
@@ -300,7 +311,7 @@ impl Sentinel {
         let auth = self.auth.renewed().unwrap_or_else(|| self.auth.clone());
         let deployment = Self { auth, ..self.clone() };
         let open = Box::pin(deployment.open(address, &diagnoser, node_timeout));
-        matches!(timeout(DISCOVERY_TIMEOUT.max(node_timeout), open).await, Ok(Ok(_)))
+        matches!(timeout(connect_timeout(node_timeout), open).await, Ok(Ok(_)))
     }
 }
 

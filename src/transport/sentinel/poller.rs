@@ -29,6 +29,14 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a poll that failed permanently, for example because of a wrong password.
 const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(5);
 
+#[derive(Clone, Copy)]
+pub(super) struct PollTimeouts {
+    /// For a poll that must open a connection first.
+    pub(super) connect: Duration,
+    /// For a poll on an open connection.
+    pub(super) query: Duration,
+}
+
 /// Polls all Sentinels of a deployment. It spawns no task, so polls only advance while [`update`](Self::update) is
 /// awaited. Dropping it closes its connections.
 pub(super) struct Poller {
@@ -38,7 +46,7 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub(super) fn new(deployment: &Sentinel, timeout: Duration) -> Self {
+    pub(super) fn new(deployment: &Sentinel, timeouts: PollTimeouts) -> Self {
         let shared = Arc::new(deployment.clone());
         let polls = deployment.sentinels.iter().enumerate().map(|(index, info)| {
             let client = SentinelClient {
@@ -48,7 +56,7 @@ impl Poller {
                 delay: None,
             };
             let poll = move |mut client: SentinelClient| async move {
-                Some(((index, client.poll(timeout).await), client))
+                Some(((index, client.poll(timeouts).await), client))
             };
             unfold(client, poll).boxed()
         });
@@ -81,11 +89,12 @@ struct SentinelClient {
 }
 
 impl SentinelClient {
-    async fn poll(&mut self, timeout: Duration) -> Result<Master, Failure> {
+    async fn poll(&mut self, timeouts: PollTimeouts) -> Result<Master, Failure> {
         if let Some(delay) = self.delay {
             sleep(delay).await;
         }
         let was_connected = self.connection.is_some();
+        let timeout = if was_connected { timeouts.query } else { timeouts.connect };
         let report = stall_tolerant_timeout(timeout, Box::pin(self.connect_and_query())).await;
         let report = report.unwrap_or_else(|| {
             Err(dns::timeout_failure(dns::unresolved_host(&self.info), timeout))

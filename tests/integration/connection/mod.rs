@@ -12,3 +12,4 @@ mod pipelining;
 mod reconnect;
 mod reply_matching;
 mod resource_limits;
+mod slow_connect;

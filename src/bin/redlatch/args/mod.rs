@@ -67,7 +67,7 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) key_prefix: Option<String>,
 
-    /// Timeout for each request to a server, including connecting [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
+    /// Timeout for each request to a server [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) node_timeout: Option<Duration>,
 

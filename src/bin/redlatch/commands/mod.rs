@@ -14,7 +14,7 @@ mod ping;
 mod run;
 mod watch;
 
-use redlatch::LockManager;
+use redlatch::{LockManager, internals};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::{
@@ -80,6 +80,13 @@ fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login
 
 async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
     let options = cli.options;
+    // A request waits for a connect for only one node timeout, which is too short for a distant server.
+    match cli.task {
+        // These retry their requests.
+        Task::Run(_) | Task::Lead(_) => {}
+        Task::Ping | Task::Doctor => internals::connect_all(manager).await,
+        _ => internals::connect_majority(manager).await,
+    }
     let code = match cli.task {
         Task::Run(run) => Ok(run::run(run, manager, &options, reporter).await),
         Task::Lead(lead) => lead::lead(lead, manager, &options, reporter).await,
