@@ -203,10 +203,10 @@ impl InfoRequest<'_> {
 }
 
 fn describe_info_error(failure: &Failure) -> String {
+    const CLOSED: &str = "the connection was closed, perhaps by a proxy that lacks the command";
     match failure {
-        Failure::Redis(error) if error.is_connection_dropped() => {
-            "the connection was closed, perhaps by a proxy that lacks the command".to_owned()
-        }
+        Failure::Disconnected(_) => CLOSED.to_owned(),
+        Failure::Redis(error) if error.is_connection_dropped() => CLOSED.to_owned(),
         failure => failure.to_string(),
     }
 }

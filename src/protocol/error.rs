@@ -270,7 +270,7 @@ impl Failure {
 
     /// Whether the connection has become unusable.
     pub(crate) fn breaks_connection(&self) -> bool {
-        matches!(self, Self::MismatchedReply)
+        matches!(self, Self::MismatchedReply | Self::Disconnected(_))
             || matches!(self, Self::Redis(error) if error.is_unrecoverable_error())
     }
 

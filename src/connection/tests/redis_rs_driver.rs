@@ -69,7 +69,7 @@ async fn dropped_driver_fails_pending_requests() {
     let (connection, _server, abort_handle) = redis_rs_connection().await;
     let call = get(&connection, &[1]);
     abort_handle.abort();
-    assert!(matches!(timeout(TICK, call).await, Ok(Err(Failure::NotConnected))));
+    assert!(matches!(timeout(TICK, call).await, Ok(Err(Failure::Disconnected(_)))));
 }
 
 #[cfg(feature = "cluster")]
