@@ -304,12 +304,14 @@ impl ClaimState {
             || self.node_states[node].vote.round_that_verifies(counter).is_some_and(is_verified)
     }
 
-    /// Records a failure for every node that has not replied to the attempt and for which `error` returns one.
+    /// Records a failure for every node that has not replied to its acquire or raise, and for which `error` returns one.
     pub(super) fn fail_pending(&mut self, error: impl Fn(usize) -> Option<NodeError>) {
         let round = self.latest_round;
         for (node, node_state) in self.node_states.iter_mut().enumerate() {
-            if node_state.counter_status() == CounterStatus::Pending
-                && let Some(error) = error(node)
+            if matches!(
+                node_state.counter_status(),
+                CounterStatus::Pending | CounterStatus::Raising(_)
+            ) && let Some(error) = error(node)
             {
                 node_state.open_round(round);
                 node_state.record_reply(round, LastReply::Failed(error.into()));
