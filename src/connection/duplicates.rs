@@ -81,6 +81,12 @@ impl DuplicateDetector {
         self.names.len() > 1
     }
 
+    /// Whether a majority of the nodes has connected at some time.
+    pub(super) fn has_majority_connected(&self) -> bool {
+        let state = lock(&self.state);
+        state.is_majority_distinct || state.reported_count() >= majority_size(state.nodes.len())
+    }
+
     /// Starts the check of a node. If the returned value is dropped without a call to [`PendingCheck::finish`], the
     /// other nodes stop waiting for this one.
     pub(super) fn start_check(&self, node: usize, connect: ConnectId) -> PendingCheck<'_> {

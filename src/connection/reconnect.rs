@@ -318,10 +318,16 @@ impl Shared {
     }
 
     /// Counts a node of a quorum as failed once its connect has taken the node timeout, so that split votes do not wait
-    /// for it during the whole connect. The requests of a single node have no alternative, and keep waiting.
+    /// for it during the whole connect. Until a majority has connected, and on a single node, requests have no alternative
+    /// and keep waiting.
     async fn mark_down_when_overdue(&self) -> Infallible {
         if self.duplicates.has_multiple_nodes() {
-            stall_tolerant_timeout(self.context.node_timeout, pending::<()>()).await;
+            loop {
+                stall_tolerant_timeout(self.context.node_timeout, pending::<()>()).await;
+                if self.duplicates.has_majority_connected() {
+                    break;
+                }
+            }
             let cause = self.overdue_connect_failure();
             lock(&self.state).on_connect_overdue(cause.clone());
             self.context.reachability.mark_down(DownReason::Unreachable, &cause);

@@ -8,6 +8,7 @@ pub mod parsers;
 use std::time::Duration;
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::time::timeout;
 
 use crate::{Error, LockManager, engine::outage::QuorumHealth};
 
@@ -39,7 +40,7 @@ pub async fn connect_all(manager: &LockManager) {
     join_all((0..quorum.node_count()).map(|node| quorum.client(node).connect())).await;
 }
 
-/// Like [`connect_all`], but waits only until a majority is connected or no longer can be.
+/// Like [`connect_all`], but ends when no majority can be connected, or one node timeout after a majority is.
 pub async fn connect_majority(manager: &LockManager) {
     let quorum = &manager.engine().quorum;
     let mut connects: FuturesUnordered<_> =
@@ -47,6 +48,10 @@ pub async fn connect_majority(manager: &LockManager) {
     let mut missing_count = quorum.majority_size();
     while (1..=connects.len()).contains(&missing_count) {
         missing_count -= usize::from(connects.next().await == Some(true));
+    }
+    if missing_count == 0 {
+        // A lock on a bare majority may need the slower nodes.
+        let _in_time = timeout(manager.engine().settings.node_timeout, connects.count()).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, eventually, millis, spin, with_frozen_clock, with_timeout,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, millis, spin, with_frozen_clock, with_timeout,
 };
 
 const NODE_TIMEOUT: Duration = millis(500);
@@ -65,4 +65,18 @@ async fn connect_whose_handshake_was_lost_tries_another_connection() {
     proxy.heal();
     eventually("another connection is opened", async || proxy.accepted() > 1).await;
     drop(with_timeout(manager.lock("k").acquire()).await.unwrap());
+}
+
+#[tokio::test]
+async fn request_waits_for_overdue_first_connects_of_quorum() {
+    let fixture = Fixture::with_servers(3);
+    let (proxies, builder) = fixture.proxied();
+    proxies.iter().for_each(Proxy::hold_replies);
+    let manager = builder.node_timeout(NODE_TIMEOUT).build().unwrap();
+    for _ in 0..2 {
+        assert!(manager.ping().await.iter().all(|node| node.round_trip().is_err()));
+    }
+    let resume = async { proxies.iter().for_each(Proxy::resume_replies) };
+    let request = async { tokio::join!(biased; manager.lock("k").try_acquire(), resume).0 };
+    drop(with_frozen_clock(request).await.unwrap());
 }
