@@ -297,12 +297,12 @@ impl ClaimState {
             return Some(false);
         }
         // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
-        // if the lock was still valid when it was withdrawn. A node that has refused the lock counts as having replied.
-        let refused_count = self.count_nodes(|node_state| {
+        // if the lock was still valid when it was withdrawn. A working node that cannot have the key counts too.
+        let without_key_count = self.count_nodes(|node_state| {
             node_state.release == ReleaseState::NotNeeded && node_state.error().is_none()
         });
         let is_decided = count_in(ReleaseState::Pending) == 0
-            && deleted_count + not_ours_count + refused_count >= self.majority_size
+            && deleted_count + not_ours_count + without_key_count >= self.majority_size
             && !self.marks_done();
         is_decided.then_some(release.was_valid)
     }

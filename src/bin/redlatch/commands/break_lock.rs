@@ -185,7 +185,9 @@ async fn release_holder(
     match manager.release_holder(key, status).await {
         Ok(()) => Ok(Outcome::Broken),
         Err(error) if error.is_not_held() => {
-            let is_still_held = manager.inspect(key).await?.owner_token() == status.owner_token();
+            let current = manager.inspect(key).await?;
+            let is_still_held = current.owner_token() == status.owner_token()
+                && (current.is_kept(), current.is_done()) == (status.is_kept(), status.is_done());
             Ok(if is_still_held { Outcome::Unbreakable } else { Outcome::Gone })
         }
         Err(error) => Err(error.into()),
