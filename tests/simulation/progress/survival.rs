@@ -14,9 +14,9 @@
 //!    for the rival's TTL if the rival dies or no longer reaches the node. So no rival is cut off from a node that the
 //!    holder needs, and rivals start no request while a lock has less than half of its TTL left.
 //! 4. **The failed minority changes slowly,** as in "Upgrading nodes one by one" in `docs/operations.md`. The next node
-//!    fails one renewal and one second after the previous one counts again. A node that loses its data stays down for
-//!    one TTL, or for a second if it is quarantined. If it replied before the lock is healed, a majority could lack the
-//!    key, as after a deletion.
+//!    fails one second after the first renewal that can reach the previous one. A node that loses its data stays down
+//!    for one TTL, or for a second if it is quarantined. If it replied before the lock is healed, a majority could lack
+//!    the key, as after a deletion.
 //! 5. **A lock with a chosen owner needs a second without a failure after its grant,** unless no node's counter is
 //!    above its token. A higher counter may come from a rival's failed attempt, or from a later holder after another
 //!    guard released the lock. Only a majority that still has the lock can rule out the second case.
@@ -52,6 +52,8 @@ const MAX_WAIT_MS: u64 = 300;
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new lock may take to count on all nodes. See conditions 4 and 5.
 const HEAL_TIME: Duration = Duration::from_secs(1);
+/// How long after a node's return its managers may still wait before they reconnect.
+const MAX_BACKOFF: Duration = Duration::from_secs(1).saturating_add(NODE_TIMEOUT);
 
 /// Hosts that compete for one subject, and keep what they get.
 struct Contest {
@@ -116,7 +118,11 @@ pub(super) async fn restart_in_turn(sim: Arc<Sim>) {
         };
         sleep(min_downtime.max(request.ttl * percent(&sim) / 70)).await;
         deployment.recover(nodes);
-        sleep(quarantine.unwrap_or_default() + request.ttl / 3 + HEAL_TIME).await;
+        // A touch is rejected during the back-off before a reconnect, and the quarantine counts from that reconnect.
+        let renewal_interval = request.ttl / 3;
+        let quarantine_end = quarantine.map(|max_ttl| renewal_interval + max_ttl);
+        sleep(MAX_BACKOFF + quarantine_end.unwrap_or_default() + renewal_interval + HEAL_TIME)
+            .await;
     }
     contest.check_guards();
 }
