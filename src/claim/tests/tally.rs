@@ -154,11 +154,10 @@ async fn summary_counts_each_node_once_across_rounds() {
         (reached, errors.len(), unheard)
     };
     assert_eq!(count(&claim), (1, 1, 1));
-    let later = send(&claim, 0, EXTEND);
-    record(&claim, 0, later, Outcome::TimedOut(timeout_error()));
-    assert_eq!(count(&claim), (1, 1, 1), "the earlier grant still counts");
+    send(&claim, 0, Command::Touch { ttl: None, token: 8, mode: TouchMode::Raise });
+    assert_eq!(count(&claim), (1, 1, 1), "the grant counts until the raise has failed");
     claim.fail_pending(|_node| Some(timeout_error()));
-    assert_eq!(count(&claim), (1, 2, 0));
+    assert_eq!(count(&claim), (0, 3, 0));
 }
 
 #[tokio::test(start_paused = true)]
