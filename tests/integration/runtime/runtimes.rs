@@ -351,6 +351,8 @@ fn unrenewed_lock_expires_without_warning_on_next_runtime(fixture: Fixture) {
     let guard = runtime().block_on(locked(&manager));
     runtime().block_on(async {
         manager.lock("other").ttl(secs(6000)).await.unwrap().release().await.unwrap();
+        // A connect or a command that is still in flight would time out when the clock jumps.
+        manager.inspect("other").await.unwrap();
         advance_clock(secs(1000)).await;
         assert!(!guard.is_valid());
         manager.lock("another").await.unwrap().release().await.unwrap();
