@@ -8,7 +8,8 @@
 //! after one node timeout.
 //!
 //! An attempt that lacks a majority because an open connection has closed is retried in the same way. A node may have
-//! granted that attempt, and its release may be late, so from then on refusals are retried too.
+//! granted that attempt, and its release may be late, so from then on refusals are retried too. A chosen owner is not
+//! retried then: its next attempt would overwrite the record by which a node refuses the first one, should that still arrive.
 
 use std::{
     future::{Future, poll_fn},
@@ -75,6 +76,7 @@ pub(super) async fn attempt_retrying_splits(
     params: &mut AttemptParams<'_>,
 ) -> Result<ClaimGuard, AttemptError> {
     let mut retries = SplitRetries::new(engine, params.deadline);
+    retries.has_chosen_owner = spec.owner.is_some();
     // The search of a group goes on with a scan, which waits for the nodes anyway.
     spec.must_identify_split = group.is_none();
     let mut turns = RequestedTurns::new(retries.attempt_started);
@@ -173,6 +175,7 @@ struct SplitRetries {
     retry_count: u32,
     /// Whether a closed connection has interrupted an attempt, whose key may then refuse the later ones.
     was_interrupted: bool,
+    has_chosen_owner: bool,
     /// The failure to report if the retries end without a result.
     reported_failure: Option<Box<AttemptError>>,
 }
@@ -191,6 +194,7 @@ impl SplitRetries {
             attempt_started: Instant::now(),
             retry_count: 0,
             was_interrupted: false,
+            has_chosen_owner: false,
             reported_failure: None,
         }
     }
@@ -206,9 +210,10 @@ impl SplitRetries {
         let due = now + MIN_DELAY + window.mul_f64(random::unit());
 
         let error = &failure.error;
-        self.was_interrupted |= is_interrupted(error);
+        let is_interrupted = is_interrupted(error) && !self.has_chosen_owner;
+        self.was_interrupted |= is_interrupted;
         let may_be_own_key = self.was_interrupted && error.is_contended() && !error.is_done();
-        let should_retry = is_retryable(&failure) || may_be_own_key;
+        let should_retry = failure.is_split || is_interrupted || may_be_own_key;
         let skipped_nodes =
             if failure.is_split { failure.failed_nodes } else { NodeSet::default() };
         // A retry leaves nodes out and may be cut short, so its node errors matter only if they show a new outage.

@@ -194,7 +194,7 @@ impl LockRequest {
     /// after a random delay, so that one of them gets the lock. That adds up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
     /// if the nodes that reply do not show it on a majority. An attempt whose connection closes is repeated within the
-    /// same time, but a refused connection fails at once.
+    /// same time, unless it has a [chosen owner](Self::owner). A refused connection fails at once.
     ///
     /// # Cancel safety
     ///

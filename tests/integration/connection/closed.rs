@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join;
-use redlatch::{LockManager, Node, Once, Retry, deadpool_redis};
+use redlatch::{LockManager, Node, Once, OwnerToken, Retry, deadpool_redis};
 
 use crate::support::{
     Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, spin, with_frozen_clock, with_timeout,
@@ -74,6 +74,16 @@ async fn run_once_is_retried_when_connection_closes() {
     assert_survives_closed_connection(async |manager| {
         let once = manager.lock("k").run_once(LONG_TTL, async |_| Ok::<_, Infallible>(())).await;
         assert!(matches!(once, Ok(Once::Ran(()))), "{once:?}");
+    })
+    .await;
+}
+
+/// A node records only the last attempt that has ended, and refuses only that one if it arrives late.
+#[tokio::test]
+async fn chosen_owner_is_not_retried_when_connection_closes() {
+    assert_survives_closed_connection(async |manager| {
+        let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
+        assert!(request.try_acquire().await.unwrap_err().is_unavailable());
     })
     .await;
 }
