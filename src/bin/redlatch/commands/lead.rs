@@ -8,10 +8,7 @@ use redlatch::{Election, Error, LockGuard, LockManager};
 use rustix::process::Signal;
 use tokio::{select, time::sleep};
 
-use super::{
-    acquire,
-    run::{extend_and_forget, release},
-};
+use super::holding::{extend_and_forget, release, renewal_callback};
 use crate::{
     args::{Lead, Options},
     exit::{self, Failure},
@@ -57,7 +54,7 @@ pub(super) async fn lead(
     }
     loop {
         // A new callback for each term, so that the previous term's failure state is not carried over.
-        let election = election.clone().on_renewal(acquire::renewal_callback(reporter));
+        let election = election.clone().on_renewal(renewal_callback(reporter));
         let elected =
             wait_until_elected(&election, &lead.name, manager, &mut signals, ignored, reporter);
         let guard = match elected.await? {

@@ -1,15 +1,13 @@
 //! The subcommands, and the code that sets up the runtime and the manager for them.
 
-mod acquire;
 mod break_lock;
 mod doctor;
 mod generate;
+mod holding;
 mod inspect;
 mod lead;
 mod leader;
 mod list;
-mod nested_reader;
-mod no_wait;
 mod ping;
 mod run;
 mod watch;

@@ -1,20 +1,16 @@
 //! Acquires the lock for `redlatch run`.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
 use redlatch::{
-    LockAnyRequest, LockGuard, LockManager, LockRequest, Once, RenewalEvent,
-    internals::DEFAULT_OUTAGE_TIMEOUT,
+    LockAnyRequest, LockGuard, LockManager, LockRequest, Once, internals::DEFAULT_OUTAGE_TIMEOUT,
 };
-use rustix::process::Signal;
 use tokio::select;
 
-use super::{nested_reader, no_wait};
+use super::{nested_reader, no_wait, not_acquired::NotAcquired};
 use crate::{
     args::{Options, Run},
+    commands::holding::renewal_callback,
     exit::Failure,
     output::{event::Event, format, holder::HolderInfo, progress::Progress, reporter::Reporter},
     process::signals::Signals,
@@ -43,29 +39,6 @@ pub(super) async fn acquire(
     let fencing_token = guard.fencing_token().get();
     reporter.emit(&Event::Acquired { key, owner, fencing_token, waited: progress.has_reported() });
     Ok(guard)
-}
-
-/// Why the lock was not acquired.
-#[derive(Debug)]
-pub(super) enum NotAcquired {
-    Signal(Signal),
-    Failure(Failure),
-    /// With `--once`: another process is running the command.
-    RunningElsewhere {
-        holder: Option<String>,
-    },
-    /// Without `--once`: the key holds a done mark.
-    MarkedDone(HolderInfo),
-    /// With `--once`: the command has already succeeded, and the done mark expires after `retry_after`.
-    Done {
-        retry_after: Option<Duration>,
-    },
-}
-
-impl<T: Into<Failure>> From<T> for NotAcquired {
-    fn from(failure: T) -> Self {
-        Self::Failure(failure.into())
-    }
 }
 
 /// Returns `holder` if it is a done mark at which `run` should stop waiting, because a mark may last for hours. This
@@ -181,35 +154,5 @@ async fn acquire_once(
         Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
         Once::Running { holder, .. } => Err(NotAcquired::RunningElsewhere { holder }),
         _ => Err(NotAcquired::RunningElsewhere { holder: None }),
-    }
-}
-
-/// Returns a callback that reports when renewals start to fail, and when they recover.
-pub(super) fn renewal_callback(
-    reporter: &Reporter,
-) -> impl Fn(&RenewalEvent) + Send + Sync + 'static {
-    let reporter = reporter.clone();
-    let is_failing = AtomicBool::new(false);
-    move |event| {
-        if let Some(event) = renewal_transition(event, &is_failing) {
-            reporter.emit(&event);
-        }
-    }
-}
-
-/// Returns an event only for the first failure after a success, and for the first success after a failure.
-fn renewal_transition(event: &RenewalEvent, is_failing: &AtomicBool) -> Option<Event> {
-    match event {
-        RenewalEvent::Renewed { key, .. } => {
-            let was_failing = is_failing.swap(false, Ordering::Relaxed);
-            was_failing.then(|| Event::Renewed { key: key.clone() })
-        }
-        RenewalEvent::Failed { key, error, remaining, .. } => {
-            let was_failing = is_failing.swap(true, Ordering::Relaxed);
-            let remaining_ms = format::millis(*remaining);
-            let message = format::error_chain(error);
-            (!was_failing).then(|| Event::RenewalFailed { key: key.clone(), remaining_ms, message })
-        }
-        _ => None,
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redlatch::{LockGuard, LockManager, LockRequest};
 use tokio::{select, time::sleep};
 
-use super::acquire::NotAcquired;
+use super::not_acquired::NotAcquired;
 use crate::{enclosing::EnclosingLocks, exit};
 
 /// Most acquires succeed within this time, and so need no check for an enclosing reader.

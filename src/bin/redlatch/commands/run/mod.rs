@@ -1,15 +1,17 @@
 //! `redlatch run`: runs a job under a lock.
 
+mod acquire;
+mod nested_reader;
+mod no_wait;
+mod not_acquired;
+
 use std::time::Duration;
 
 use redlatch::{LockGuard, LockManager, LockStatus, Waiter};
-use tokio::{
-    select,
-    time::{Instant, sleep},
-};
 
+use self::not_acquired::NotAcquired;
 use super::{
-    acquire::{self, NotAcquired},
+    holding::{extend_and_forget, release},
     inspect::format_votes,
 };
 use crate::{
@@ -26,10 +28,6 @@ use crate::{
         signals::{FORWARDED, Signals},
     },
 };
-
-/// Time limit for a release that writes no done mark. It is longer than the manager's release timeout, so that the user
-/// normally gets the manager's error, which names the unresponsive server.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs the command, and returns the exit code.
 pub(super) async fn run(
@@ -148,66 +146,6 @@ fn usage_tip(run: &Run) -> String {
 /// ticket and back (`adopt`), because a ticket does not carry that setting.
 async fn without_min_hold(guard: LockGuard, manager: &LockManager) -> redlatch::Result<LockGuard> {
     manager.adopt(guard.into_ticket()).await
-}
-
-/// Extends the lock by one TTL and leaves it to expire, because a process of the job survived KILL. Returns
-/// `exit_code`, or `exit::LOST` if the lock is no longer held.
-pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter: &Reporter) -> u8 {
-    let key = guard.key().to_owned();
-    let extend_result = guard.try_extend(guard.ttl()).await;
-    guard.forget();
-    if extend_result.is_err_and(|error| error.is_not_held()) {
-        reporter.emit(&Event::Unprotected { key });
-        return exit::LOST;
-    }
-    exit_code
-}
-
-/// Releases the lock after the command has exited. If `done_ttl` is set, marks the key as done for that long. TERM or
-/// INT cancels the wait for unresponsive servers.
-///
-/// Returns `exit_code`, or `exit::LOST` if the lock was lost before the command ended.
-pub(super) async fn release(
-    guard: LockGuard,
-    done_ttl: Option<Duration>,
-    exit_code: u8,
-    signals: &mut Signals,
-    reporter: &Reporter,
-) -> u8 {
-    let key = guard.key().to_owned();
-    let was_valid = guard.is_valid();
-    let valid_until = guard.valid_until();
-    let released = async {
-        match done_ttl {
-            Some(done_ttl) => guard.complete(done_ttl).await,
-            None => guard.release().await,
-        }
-    };
-    let unconfirmed_reason = select! {
-        biased;
-        released = released => match released {
-            Ok(()) if was_valid => {
-                reporter.emit(&Event::Released { key, exit_code });
-                return exit_code;
-            }
-            // The release failed, but there is no sign that the lock was lost while the command ran: either the servers
-            // did not confirm the release, or the lock expired only during it.
-            Err(error) if was_valid && (!error.is_not_held() || valid_until <= Instant::now()) => {
-                format::error_chain(&error)
-            }
-            _ => {
-                reporter.emit(&Event::Unprotected { key });
-                return exit::LOST;
-            }
-        },
-        signal = signals.next_terminating() => format!("interrupted by signal {}", signal.as_raw()),
-        () = sleep(RELEASE_TIMEOUT), if done_ttl.is_none() => "no answer in time".to_owned(),
-    };
-    reporter.emit(&match done_ttl {
-        Some(_) => Event::NotRemembered { key, message: unconfirmed_reason },
-        None => Event::NotReleased { key, message: unconfirmed_reason },
-    });
-    exit_code
 }
 
 /// Formats `failure`. If the nodes disagreed, adds the state of `key` on each of them, which the error does not have.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use redlatch::{Error, LockGuard, internals::is_outage};
 use tokio::time::{Instant, sleep};
 
-use super::acquire::NotAcquired;
+use super::not_acquired::NotAcquired;
 use crate::{exit::Failure, output::holder};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
