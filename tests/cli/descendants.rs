@@ -25,11 +25,11 @@ const ESCAPES: &[&str] = &[
 pub(crate) const STEP: &str =
     "trap '' TERM HUP; echo $$ >> $1; eval \"$2\"; while test -e step; do sleep 0.2; done";
 
-const RUN: &[&str] = &["run", "--grace", "200ms"];
+pub(crate) const RUN: &[&str] = &["run", "--grace", "200ms"];
 const LEAD: &[&str] = &["lead", "--ttl", "9s"];
 
 /// Starts `script` under a lock, from a shell that runs `before` and then replaces itself by redlatch.
-async fn start(
+pub(crate) async fn start(
     servers: &[Server],
     before: &str,
     task: &[&str],
@@ -58,7 +58,7 @@ pub(crate) fn alive(workdir: &WorkDir, file: &str) -> usize {
     pids.lines().map(str::to_owned).filter_map(stat).filter(|stat| !stat.contains(") Z ")).count()
 }
 
-fn watchdog(running: &Running) -> Option<Pid> {
+pub(crate) fn watchdog(running: &Running) -> Option<Pid> {
     let expected = format!("job-watchdog\0--internal-watchdog\0{}\0", running.pid());
     fs::read_dir("/proc").unwrap().flatten().find_map(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
@@ -159,7 +159,7 @@ async fn child_in_new_session_is_stopped_after_forwarded_signal_ends_its_parent(
 #[tokio::test]
 async fn crash_of_main_process_stops_its_child_in_new_session_but_no_daemon() {
     let servers = [Server::start()];
-    // The periodic scan has no visible effect, so each `sleep` lasts longer than its maximum interval.
+    // The periodic scan has no visible effect, so each `sleep` lasts for several of its intervals.
     let script = "setsid sh step job & (setsid sh step others & sleep 7); sleep 7; kill -KILL $$";
     let (running, workdir) = start(&servers, "", RUN, script).await;
     running.finish().await.assert_code(137);
@@ -291,5 +291,34 @@ async fn daemons_and_unrelated_children_are_left_alone() {
         eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
         running.finish().await;
         assert_eq!((alive(&workdir, "job"), alive(&workdir, "others")), (0, 3), "{signal:?}");
+    }
+}
+
+/// A FIFO over the `stat` file of a process stands in for one that is stuck in `execve`.
+#[tokio::test]
+async fn job_is_stopped_although_entry_of_other_process_blocks() {
+    let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
+    if !unshare.is_ok_and(|status| status.success()) {
+        eprintln!("skipped: user and mount namespaces are not available");
+        return;
+    }
+    // The stuck process becomes a child of redlatch, so that no scan can leave it out.
+    let before = r#"mkfifo stuck; setsid sh step others > /dev/null 2>&1 &
+        exec unshare -Urm sh -c "mount --bind stuck /proc/$!/stat"' && exec "$TOOL" "$@"' sh "$@""#;
+    for signal in [None, Some(Signal::TERM), Some(Signal::KILL)] {
+        let servers = [Server::start()];
+        let task = [RUN, &["--ttl", "9s"]].concat();
+        let script = "setsid sh step job & sh step main; true";
+        let (running, workdir) = start(&servers, before, &task, script).await;
+        workdir.wait_for_file("main").await;
+        match signal {
+            Some(signal) => running.signal(signal),
+            None => servers[0].del("k"),
+        }
+        let is_stopped = async || alive(&workdir, "job") + alive(&workdir, "main") == 0;
+        eventually(&format!("the job is stopped after {signal:?}"), is_stopped).await;
+        eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
+        running.finish().await.assert_code(signal.map_or(70, |signal| 128 + signal.as_raw()));
+        assert_eq!(alive(&workdir, "others"), 1);
     }
 }

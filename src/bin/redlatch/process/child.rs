@@ -2,26 +2,22 @@
 
 use std::{io, os::unix::process::CommandExt, process::Command, time::Duration};
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use redlatch::{LockGuard, internals::config::vars};
 use rustix::{
     io::Errno,
-    process::{
-        Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, wait,
-        waitpgid, waitpid,
-    },
+    process::{Pid, Signal, WaitOptions, WaitStatus, getpid, wait, waitpgid, waitpid},
 };
 use tokio::{
     select,
     signal::unix::{self, SignalKind},
     sync::RwLock,
-    task::{JoinHandle, spawn_blocking},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use super::{
     Job,
-    descendants::{Descendants, ProcessId, Scan},
+    descendants::{Descendants, ProcessId, Recipients, Scan, adopt_orphans},
     program::is_text,
     tag::Tag,
     watchdog::Watchdog,
@@ -42,14 +38,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// host a single scan of `/proc` can take longer, and miss the processes that the job forks meanwhile.
 const MIN_KILL_ROUNDS: u32 = 20;
 
-/// The bounds of the interval between periodic scans of `/proc`.
-const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// Within those bounds, the interval is this many times the duration of a scan, which grows with the host's processes.
-const SCAN_INTERVAL_FACTOR: u32 = 500;
+/// The interval between periodic scans of `/proc`.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The job's main process and its descendants.
-#[derive(Debug)]
 pub(super) struct Child {
     /// The ID of the job's process group, which is also the PID of the main process.
     group: Pid,
@@ -60,15 +52,8 @@ pub(super) struct Child {
     /// reparented before redlatch is notified, and cannot be distinguished from daemons otherwise.
     recent_members: Vec<ProcessId>,
     next_scan_at: Instant,
-    /// The periodic scan in flight. It runs on another thread, so that it cannot delay a renewal.
-    periodic_scan: Option<JoinHandle<PeriodicScan>>,
+    periodic_scan: Option<BoxFuture<'static, Scan>>,
     watchdog: Watchdog,
-}
-
-#[derive(Debug)]
-struct PeriodicScan {
-    members: Vec<ProcessId>,
-    duration: Duration,
 }
 
 /// Which of the job's processes an operation covers.
@@ -126,7 +111,7 @@ impl Child {
         let group = Pid::from_child(&child);
         watchdog.watch(group);
         let descendants = Descendants::new(getpid(), Some(group), tag);
-        let next_scan_at = Instant::now() + MIN_SCAN_INTERVAL;
+        let next_scan_at = Instant::now() + SCAN_INTERVAL;
         Ok(Self {
             group,
             sigchld,
@@ -167,10 +152,8 @@ impl Child {
                 _ = self.sigchld.recv() => {}
                 () = sleep_until(self.next_scan_at), if self.periodic_scan.is_none() => self.start_periodic_scan(),
                 Some(scan) = OptionFuture::from(self.periodic_scan.as_mut()) => {
-                    let duration = scan.as_ref().map_or(Duration::ZERO, |scan| scan.duration);
-                    let interval = (duration * SCAN_INTERVAL_FACTOR).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
-                    (self.periodic_scan, self.next_scan_at) = (None, Instant::now() + interval);
-                    scanned_members = scan.ok().map(|scan| scan.members);
+                    (self.periodic_scan, self.next_scan_at) = (None, Instant::now() + SCAN_INTERVAL);
+                    scanned_members = Some(scan.members_in_other_sessions().collect());
                 }
             }
         }
@@ -179,11 +162,7 @@ impl Child {
     fn start_periodic_scan(&mut self) {
         // Scan with a copy, so that a process that detaches later is not remembered as a member.
         let mut descendants = self.descendants.clone();
-        self.periodic_scan = Some(spawn_blocking(move || {
-            let started = Instant::now();
-            let members = descendants.scan().members_in_other_sessions().collect();
-            PeriodicScan { members, duration: started.elapsed() }
-        }));
+        self.periodic_scan = Some(Box::pin(async move { descendants.scan().await }));
     }
 
     /// Reaps all exited children, so that the group contains only live processes and adopted orphans do not pile up as
@@ -206,54 +185,50 @@ impl Child {
         latest_change
     }
 
-    /// Sends a signal. Returns `false` if permission was denied, because the job runs as another user.
-    pub(super) fn signal(&mut self, scope: Scope, signal: Signal) -> bool {
-        let scan = self.scan();
-        match scope {
-            Scope::Group => kill_process_group(self.group, signal) != Err(Errno::PERM),
-            Scope::Descendants => self.descendants.signal(scan, signal),
-        }
+    /// Sends signals. Returns `false` if permission was denied, because the job runs as another user.
+    pub(super) async fn signal(&mut self, recipients: Recipients, signals: &[Signal]) -> bool {
+        self.descendants
+            .signal(recipients, signals, |scan| self.watchdog.set_members_from(scan))
+            .await
     }
 
     /// Continues the job's process group after a stop. This ends no process, so it needs no scan.
-    pub(super) fn resume(&self) {
-        let _sent = kill_process_group(self.group, Signal::CONT);
-    }
-
-    /// Like [`Self::signal`], for the main process alone. Its PID may be reused once its exit has been reported.
-    pub(super) fn signal_main_process(&mut self, signal: Signal) -> bool {
-        self.scan();
-        kill_process(self.group, signal) != Err(Errno::PERM)
-    }
-
-    /// Finds the job's members. Both redlatch and the watchdog remember them, in case their parents exit.
-    fn scan(&mut self) -> Scan {
-        let scan = self.descendants.scan();
-        self.watchdog.set_members(scan.members_in_other_sessions().collect());
-        scan
+    pub(super) fn resume(&mut self) {
+        self.descendants.signal_group(Signal::CONT);
     }
 
     /// Whether any process in `scope` is left. Reaps exited children, and discards the main process's exit status.
-    pub(super) fn any_alive(&mut self, scope: Scope) -> bool {
+    pub(super) async fn any_alive(&mut self, scope: Scope) -> bool {
         let _change = self.reap();
-        self.descendants.group_exists() || scope == Scope::Descendants && self.scan().any_running()
+        let group_exists = self.descendants.group_exists();
+        if scope == Scope::Group {
+            return group_exists;
+        }
+        // Scan even if the group exists, so that the members are known when it gets KILL.
+        let scan = self.descendants.scan().await;
+        self.watchdog.set_members_from(&scan);
+        scan.any_running() || group_exists
     }
 
     /// Sends TERM, and KILL at `kill_at`. Returns whether all processes have ended.
     pub(super) async fn terminate(&mut self, scope: Scope, kill_at: Instant) -> bool {
-        self.signal(scope, Signal::TERM);
+        let recipients = match scope {
+            Scope::Group => Recipients::Group,
+            Scope::Descendants => Recipients::Members,
+        };
         // A stopped process handles TERM only once it continues.
-        self.signal(scope, Signal::CONT);
+        self.signal(recipients, &[Signal::TERM, Signal::CONT]).await;
         if self.wait_for_exit(scope, kill_at).await {
             return true;
         }
+        self.descendants.signal_group(Signal::KILL);
         let deadline = Instant::now() + KILL_TIMEOUT;
         // Send KILL repeatedly, because a process can move to a new group between the scan of `/proc` and the signal.
         let mut rounds = 0;
         while rounds < MIN_KILL_ROUNDS || Instant::now() < deadline {
-            self.signal(scope, Signal::KILL);
+            self.signal(recipients, &[Signal::KILL]).await;
             sleep(POLL_INTERVAL).await;
-            if !self.any_alive(scope) {
+            if !self.any_alive(scope).await {
                 return true;
             }
             rounds += 1;
@@ -262,25 +237,14 @@ impl Child {
     }
 
     /// Returns whether all processes in `scope` ended before `deadline`.
-    async fn wait_for_exit(&mut self, scope: Scope, deadline: Instant) -> bool {
-        while self.any_alive(scope) {
-            let Some(remaining) = deadline
-                .checked_duration_since(Instant::now())
-                .filter(|remaining| !remaining.is_zero())
-            else {
-                return false;
-            };
-            sleep(remaining.min(POLL_INTERVAL)).await;
-        }
-        true
+    pub(super) async fn wait_for_exit(&mut self, scope: Scope, deadline: Instant) -> bool {
+        let exited = async {
+            while self.any_alive(scope).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout_at(deadline, exited).await.is_ok()
     }
-}
-
-/// Makes redlatch a subreaper, so that it adopts the job's orphans and reaps them promptly. Otherwise, in a container
-/// whose PID 1 does not reap, their zombies would count as live processes.
-fn adopt_orphans() {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    let _adopted = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
 /// Decodes a wait status. Also records in [`exit`] which signal, if any, ended the process.

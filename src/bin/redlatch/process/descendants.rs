@@ -10,22 +10,43 @@
 //! So a daemon is not a member if it has left the session and its parent has exited before a scan finds it. Without
 //! Linux's `/proc`, only the group is signalled. A job can itself run redlatch, which starts a *nested* job with a tag
 //! of its own.
+//!
+//! The orphans of a job become children of redlatch, so its scans read only its own descendants, however many processes
+//! the host has. The watchdog, whose scans follow the death of redlatch, reads all processes.
 
 use std::{
-    collections::{HashMap, HashSet},
-    fs,
+    collections::{BTreeSet, HashMap, HashSet},
+    pin::pin,
+    time::Duration,
 };
 
 use procfs_core::{FromRead, process::Stat};
 use rustix::{
     io::Errno,
     process::{
-        Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group,
+        Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, test_kill_process,
         test_kill_process_group, waitpid,
     },
 };
+use tokio::time::timeout;
 
-use super::tag::Tag;
+use super::{
+    scanner::{self, Reader, Scanner},
+    tag::Tag,
+};
+
+/// How long a signal to the job's own group or main process may wait for the scan that precedes it.
+const MAX_SIGNAL_DELAY: Duration = Duration::from_millis(500);
+
+/// Which processes get a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipients {
+    Process(Pid),
+    /// The job's process group.
+    Group,
+    /// The job's process group and all other members.
+    Members,
+}
 
 /// Tracks the members of one job across scans of `/proc`.
 #[derive(Clone, Debug)]
@@ -33,6 +54,9 @@ pub(super) struct Descendants {
     /// The redlatch process that started the job. That process is never a member, although it has the tag while
     /// spawning the job.
     supervisor: Pid,
+    /// Whether all members are descendants of this process, because it adopts the job's orphans.
+    is_subreaper: bool,
+    scanner: Scanner,
     /// The job's process group. `None` if the group is unknown or has become empty.
     group: Option<Pid>,
     tag: Tag,
@@ -72,6 +96,8 @@ pub(super) struct Scan {
     members: Vec<Process>,
     /// The process groups that contain a process which is not a member.
     foreign_groups: HashSet<i32>,
+    /// Whether the scan has failed, or could not read an earlier member.
+    is_incomplete: bool,
 }
 
 impl Scan {
@@ -85,7 +111,7 @@ impl Scan {
 
     /// Whether any member may still be running. Reaps exited members that are our children, and discards their status.
     pub(super) fn any_running(&self) -> bool {
-        let mut is_any_running = false;
+        let mut is_any_running = self.is_incomplete;
         for Process { stat, .. } in &self.members {
             // A process also shows as a zombie when only its main thread has exited.
             let has_exited = matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1;
@@ -104,6 +130,8 @@ impl Descendants {
         let outer_tag = Tag::from_pid(getpid().as_raw_pid());
         Self {
             supervisor,
+            is_subreaper: supervisor == getpid() && is_subreaper(),
+            scanner: Scanner::default(),
             group,
             tag,
             outer_tag,
@@ -118,10 +146,51 @@ impl Descendants {
         self.known_members.insert(member);
     }
 
-    /// Sends the signal to each member once. Returns `false` if permission was denied for the job's own group.
-    pub(super) fn signal(&self, scan: Scan, signal: Signal) -> bool {
-        let Scan { mut members, foreign_groups, .. } = scan;
-        let group_result = self.group.map(|group| kill_process_group(group, signal));
+    /// Scans, passes the result to `on_scan`, and sends `signals`. Returns `false` if permission was denied for the job's
+    /// own group or process.
+    ///
+    /// The scan comes first, because if a signal ends a parent, its children can no longer be traced through it.
+    pub(super) async fn signal(
+        &mut self,
+        recipients: Recipients,
+        signals: &[Signal],
+        on_scan: impl FnOnce(&Scan) + Send,
+    ) -> bool {
+        self.forget_empty_group();
+        let group = self.group;
+        let send = |signal: &Signal| match recipients {
+            Recipients::Process(pid) => Some(kill_process(pid, *signal)),
+            _ => group.map(|group| kill_process_group(group, *signal)),
+        };
+        let send_all = || signals.iter().filter_map(send).all(|sent| sent != Err(Errno::PERM));
+        let (scan, was_permitted) = {
+            let mut scan = pin!(self.scan());
+            match timeout(MAX_SIGNAL_DELAY, &mut scan).await {
+                Ok(scan) => (scan, None),
+                Err(_) => {
+                    let was_permitted = send_all();
+                    (scan.await, Some(was_permitted))
+                }
+            }
+        };
+        on_scan(&scan);
+        let was_permitted = was_permitted.unwrap_or_else(send_all);
+        if recipients == Recipients::Members {
+            signals.iter().for_each(|signal| self.signal_other_groups(&scan, *signal));
+        }
+        was_permitted
+    }
+
+    /// Sends the signal to the job's own group at once, without a scan.
+    pub(super) fn signal_group(&mut self, signal: Signal) {
+        self.forget_empty_group();
+        let _sent = self.group.map(|group| kill_process_group(group, signal));
+    }
+
+    /// Sends the signal once to each member outside the job's own group.
+    fn signal_other_groups(&self, scan: &Scan, signal: Signal) {
+        let Scan { members, foreign_groups, .. } = scan;
+        let mut members: Vec<_> = members.iter().collect();
         if ![Signal::KILL, Signal::CONT].contains(&signal) {
             // Skip nested jobs. The nested redlatch forwards the signal to them, and many programs abort their cleanup
             // if they receive the signal twice.
@@ -141,7 +210,6 @@ impl Descendants {
                 None => Pid::from_raw(stat.pid).map(|pid| kill_process(pid, signal)),
             };
         }
-        group_result != Some(Err(Errno::PERM))
     }
 
     /// Whether the job's own group still has a process.
@@ -156,13 +224,22 @@ impl Descendants {
         self.group = self.group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
     }
 
-    /// Finds the job's members, and remembers them. Call it before sending any signal: if the signal ends a parent, its
-    /// children are reparented and can no longer be traced through it.
-    pub(super) fn scan(&mut self) -> Scan {
+    /// Finds the job's members, and remembers them. Cancel safe.
+    pub(super) async fn scan(&mut self) -> Scan {
         self.forget_empty_group();
+        let mut copy = self.clone();
+        let find = move |reader: &Reader| (copy.find_members(reader), copy);
+        let Some((scan, updated)) = self.scanner.run(find).await else {
+            return Scan { is_incomplete: true, ..Scan::default() };
+        };
+        *self = updated;
+        scan
+    }
+
+    fn find_members(&mut self, reader: &Reader) -> Scan {
         let Some(own_session) = own_session() else { return Scan::default() };
         self.known_sessions.insert(own_session);
-        let mut others = self.read_processes();
+        let mut others = self.read_processes(reader);
         let mut members: Vec<Process> = Vec::new();
         let mut tags_by_pid = HashMap::new();
         let mut sessions = HashSet::new();
@@ -182,7 +259,7 @@ impl Descendants {
                 let Stat { pid, ppid, session, .. } = process.stat;
                 // `su` resets the tag. Its children still belong to the same job, which may be a nested one.
                 process.tag = (process.tag)
-                    .or_else(|| Tag::from_pid(pid))
+                    .or_else(|| reader.tag(pid))
                     .or_else(|| *tags_by_pid.get(&ppid)?);
                 self.nested_tags.extend(self.other_tag(&process));
                 tags_by_pid.insert(pid, process.tag);
@@ -190,20 +267,30 @@ impl Descendants {
                 members.push(process);
             }
         }
-        self.known_members = members.iter().map(Process::id).collect();
+        self.known_members.retain(|member| reader.is_stuck(member.pid));
+        let is_incomplete = !self.known_members.is_empty();
+        self.known_members.extend(members.iter().map(Process::id));
         self.known_sessions = sessions;
-        let foreign_groups = others.iter().map(|other| other.stat.pgrp).collect();
-        Scan { own_session, members, foreign_groups }
+        // The leader of a member's group may be a process that the scan has not read.
+        let unread_leaders = members.iter().map(|member| member.stat.pgrp).filter(|leader| {
+            !tags_by_pid.contains_key(leader)
+                && Pid::from_raw(*leader)
+                    .is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
+        });
+        let foreign_groups =
+            others.iter().map(|other| other.stat.pgrp).chain(unread_leaders).collect();
+        Scan { own_session, members, foreign_groups, is_incomplete }
     }
 
-    /// Lists all processes, newest first, to catch short-lived ones before they fork and exit.
-    fn read_processes(&self) -> Vec<Process> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids: Vec<i32> =
-            entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    /// Reads the processes that may be members, newest first, to catch short-lived ones before they fork and exit.
+    fn read_processes(&self, reader: &Reader) -> Vec<Process> {
+        let tree = self.is_subreaper.then(|| scanner::pids_in_tree(self.supervisor.as_raw_pid()));
+        let mut pids = BTreeSet::from_iter(tree.flatten().unwrap_or_else(scanner::all_pids));
+        // The tree can lack a process that was reparented while it was listed.
+        pids.extend(self.known_members.iter().map(|member| member.pid));
         let read = |pid| {
-            let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
-            let tag = self.known_sessions.contains(&stat.session).then(|| Tag::from_pid(pid));
+            let stat = reader.stat(pid)?;
+            let tag = self.known_sessions.contains(&stat.session).then(|| reader.tag(pid));
             Some(Process { stat, tag: tag.flatten() })
         };
         pids.into_iter().rev().filter_map(read).collect()
@@ -231,6 +318,20 @@ impl Descendants {
     }
 }
 
+/// Makes this process a subreaper, so that it adopts the job's orphans and reaps them promptly. Otherwise, in a container
+/// whose PID 1 does not reap, their zombies would count as live processes.
+pub(super) fn adopt_orphans() {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let _adopted = rustix::process::set_child_subreaper(Some(getpid()));
+}
+
+fn is_subreaper() -> bool {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    return matches!(rustix::process::child_subreaper(), Ok(Some(_)));
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    false
+}
+
 /// This process's session. Returns `None` if there is no `/proc`, or if it belongs to another PID namespace, because its
 /// PIDs would then refer to different processes in ours.
 fn own_session() -> Option<i32> {
@@ -248,8 +349,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn reused_group_id_is_not_signalled() {
+    #[tokio::test]
+    async fn reused_group_id_is_not_signalled() {
         // No group has this process's ID until it calls setsid, as if the ID had been freed and reused.
         let mut unrelated = Command::new("sh")
             .args(["-c", "read line; exec setsid sh -c 'echo; exec cat'"])
@@ -258,12 +359,11 @@ mod tests {
             .spawn()
             .unwrap();
         let mut job = Descendants::new(getpid(), Some(Pid::from_child(&unrelated)), Tag::random());
-        assert!(!job.scan().any_running());
+        assert!(!job.scan().await.any_running());
         unrelated.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
         unrelated.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-        let scan = job.scan();
-        job.signal(scan, Signal::KILL);
+        job.signal(Recipients::Members, &[Signal::KILL], |_| {}).await;
 
         assert_eq!(unrelated.wait().unwrap().code(), Some(0));
     }

@@ -6,6 +6,7 @@
 pub(crate) mod child;
 mod descendants;
 pub(crate) mod program;
+mod scanner;
 pub(crate) mod signals;
 mod tag;
 pub(crate) mod terminal;
@@ -22,6 +23,7 @@ use tokio::{
 
 use self::{
     child::{Child, Scope, StateChange},
+    descendants::Recipients,
     signals::{SUSPENDING, Signals, TERMINATING},
     terminal::Terminal,
 };
@@ -56,7 +58,6 @@ pub(crate) struct Job<'a> {
 }
 
 /// The state of a running job.
-#[derive(Debug)]
 struct Supervisor<'a> {
     guard: &'a LockGuard,
     child: Child,
@@ -163,7 +164,7 @@ impl Supervisor<'_> {
                     _ => TerminationReason::Expired,
                 },
                 () = &mut expiring => break self.expiry_reason(),
-                signal = signals.next() => self.on_signal(signal),
+                signal = signals.next() => self.on_signal(signal).await,
                 // Moving to the foreground raises no signal, so check for it periodically.
                 () = sleep(TERMINAL_POLL_INTERVAL), if self.needs_terminal => self.lend_terminal(),
             }
@@ -204,7 +205,7 @@ impl Supervisor<'_> {
     /// Terminates the processes that outlived the main process, because the lock is about to be released.
     async fn on_exit(&mut self, code: u8, scope: Scope) -> Outcome {
         self.terminal.take_back();
-        let mut all_exited = !self.child.any_alive(scope);
+        let mut all_exited = !self.child.any_alive(scope).await;
         if !all_exited {
             self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
             all_exited = self.terminate_processes(scope, LEFTOVER_GRACE.min(self.grace)).await;
@@ -250,12 +251,12 @@ impl Supervisor<'_> {
     }
 
     /// Handles a signal that redlatch received.
-    fn on_signal(&mut self, signal: Signal) {
+    async fn on_signal(&mut self, signal: Signal) {
         match signal {
             // Refuse to suspend: a suspended redlatch could not terminate the job before the lock expires.
             Signal::TSTP => self.reporter.emit(&Event::NotSuspended { key: self.key() }),
             signal => {
-                if !self.forward(signal) {
+                if !self.forward(signal).await {
                     let key = self.key();
                     let signal = signal.as_raw();
                     self.reporter.emit(&Event::NotSignalled { key, signal });
@@ -265,21 +266,20 @@ impl Supervisor<'_> {
     }
 
     /// Forwards `signal` to the job. Returns `false` if permission was denied.
-    fn forward(&mut self, signal: Signal) -> bool {
+    async fn forward(&mut self, signal: Signal) -> bool {
         self.was_signalled = true;
         let is_terminating = TERMINATING.contains(&signal);
-        let mut send = |signal| match self.forward_to {
-            ForwardTo::Command => self.child.signal_main_process(signal),
-            ForwardTo::Job if is_terminating => self.child.signal(Scope::Descendants, signal),
-            ForwardTo::Job => self.child.signal(Scope::Group, signal),
+        let recipients = match self.forward_to {
+            ForwardTo::Command => Recipients::Process(self.child.group()),
+            ForwardTo::Job if is_terminating => Recipients::Members,
+            ForwardTo::Job => Recipients::Group,
         };
-        let is_sent = send(signal);
-        if is_terminating {
-            // A stopped process handles the signal only once it continues.
-            send(Signal::CONT);
-            self.interrupted_by = Some(signal);
+        if !is_terminating {
+            return self.child.signal(recipients, &[signal]).await;
         }
-        is_sent
+        self.interrupted_by = Some(signal);
+        // A stopped process handles the signal only once it continues.
+        self.child.signal(recipients, &[signal, Signal::CONT]).await
     }
 
     /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP), and lends the terminal after TTIN or TTOU.

@@ -14,7 +14,6 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    thread,
     time::Duration,
 };
 
@@ -24,9 +23,10 @@ use rustix::{
     io::ioctl_fionbio,
     process::{Pid, Signal, getpid},
 };
+use tokio::{runtime, time::sleep};
 
 use super::{
-    descendants::{Descendants, ProcessId},
+    descendants::{Descendants, ProcessId, Recipients, Scan},
     tag::Tag,
 };
 use crate::output::{event::Event, reporter::Reporter};
@@ -77,8 +77,13 @@ impl Watchdog {
         self.send(&format!("group {}\n", group.as_raw_pid()));
     }
 
+    /// Makes the watchdog remember the members in `scan`, in case their parents exit.
+    pub(super) fn set_members_from(&mut self, scan: &Scan) {
+        self.set_members(scan.members_in_other_sessions().collect());
+    }
+
     /// Sends those of `members` that the watchdog does not have yet.
-    pub(super) fn set_members(&mut self, members: HashSet<ProcessId>) {
+    fn set_members(&mut self, members: HashSet<ProcessId>) {
         for ProcessId { pid, start_time } in members.difference(&self.members) {
             self.send(&format!("member {pid} {start_time}\n"));
         }
@@ -170,15 +175,22 @@ pub(crate) fn run(supervisor: Pid, tag: Tag) {
     let (group, members) = read_input();
     let mut job = Descendants::new(supervisor, group.filter(|group| !group.is_init()), tag);
     members.into_iter().for_each(|member| job.add_member(member));
+    match runtime::Builder::new_current_thread().enable_time().build() {
+        Ok(runtime) => runtime.block_on(kill(job)),
+        Err(_) => job.signal_group(Signal::KILL),
+    }
+}
+
+async fn kill(mut job: Descendants) {
     let mut empty_scans = 0;
     for _ in 0..MAX_KILL_ROUNDS {
-        let scan = job.scan();
-        empty_scans = if scan.any_running() { 0 } else { empty_scans + 1 };
-        job.signal(scan, Signal::KILL);
+        let count =
+            |scan: &Scan| empty_scans = if scan.any_running() { 0 } else { empty_scans + 1 };
+        job.signal(Recipients::Members, &[Signal::KILL], count).await;
         if empty_scans == REQUIRED_EMPTY_SCANS {
             return;
         }
-        thread::sleep(KILL_ROUND_DELAY);
+        sleep(KILL_ROUND_DELAY).await;
     }
 }
 
