@@ -31,8 +31,8 @@ pub(crate) static OTHER_CHILDREN: RwLock<()> = RwLock::const_new(());
 /// How often to check whether the job's processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long to wait for processes to disappear after KILL.
-const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for processes to disappear after KILL. The watchdog of a nested redlatch needs several scans.
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The minimum number of times that KILL is sent before giving up. `KILL_TIMEOUT` alone is not enough: on an overloaded
 /// host a single scan of `/proc` can take longer, and miss the processes that the job forks meanwhile.

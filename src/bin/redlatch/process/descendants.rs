@@ -9,7 +9,7 @@
 //!
 //! So a daemon is not a member if it has left the session and its parent has exited before a scan finds it. Without
 //! Linux's `/proc`, only the group is signalled. A job can itself run redlatch, which starts a *nested* job with a tag
-//! of its own.
+//! of its own. That redlatch adopts the daemons of its job, which does not make them members.
 //!
 //! The orphans of a job become children of redlatch, so its scans read only its own descendants, however many processes
 //! the host has. The watchdog, whose scans follow the death of redlatch, reads all processes.
@@ -33,6 +33,7 @@ use tokio::time::timeout;
 use super::{
     scanner::{self, Reader, Scanner},
     tag::Tag,
+    watchdog,
 };
 
 /// How long a signal to the job's own group or main process may wait for the scan that precedes it.
@@ -87,6 +88,17 @@ impl Process {
     const fn id(&self) -> ProcessId {
         ProcessId { pid: self.stat.pid, start_time: self.stat.starttime }
     }
+
+    fn is_watchdog(&self) -> bool {
+        self.stat.comm == watchdog::NAME
+    }
+}
+
+/// What decides whether the children of a member are members too.
+struct Parent {
+    session: i32,
+    tag: Option<Tag>,
+    has_watchdog: bool,
 }
 
 /// The result of a scan of `/proc`.
@@ -191,6 +203,10 @@ impl Descendants {
     fn signal_other_groups(&self, scan: &Scan, signal: Signal) {
         let Scan { members, foreign_groups, .. } = scan;
         let mut members: Vec<_> = members.iter().collect();
+        if signal == Signal::KILL {
+            // The watchdog of a nested redlatch ends by itself, after killing the orphans that only it can recognize.
+            members.retain(|member| !member.is_watchdog());
+        }
         if ![Signal::KILL, Signal::CONT].contains(&signal) {
             // Skip nested jobs. The nested redlatch forwards the signal to them, and many programs abort their cleanup
             // if they receive the signal twice.
@@ -241,13 +257,16 @@ impl Descendants {
         self.known_sessions.insert(own_session);
         let mut others = self.read_processes(reader);
         let mut members: Vec<Process> = Vec::new();
-        let mut tags_by_pid = HashMap::new();
+        let mut parents = HashMap::new();
+        let watchdogs = others.iter().filter(|process| process.is_watchdog());
+        let supervisors: HashSet<_> = watchdogs.map(|watchdog| watchdog.stat.ppid).collect();
         let mut sessions = HashSet::new();
         // Each pass adds the processes that are related to the members found so far, until a pass finds none.
         loop {
             let is_member = |process: &mut Process| {
                 let Stat { pid, ppid, session, .. } = process.stat;
-                let is_related = tags_by_pid.contains_key(&ppid)
+                let is_child = |parent| !self.is_adopted_daemon(&process.stat, parent, reader);
+                let is_related = parents.get(&ppid).is_some_and(is_child)
                     || session != own_session && sessions.contains(&session);
                 pid != self.supervisor.as_raw_pid() && (is_related || self.is_known(process))
             };
@@ -258,11 +277,11 @@ impl Descendants {
             for mut process in found {
                 let Stat { pid, ppid, session, .. } = process.stat;
                 // `su` resets the tag. Its children still belong to the same job, which may be a nested one.
-                process.tag = (process.tag)
-                    .or_else(|| reader.tag(pid))
-                    .or_else(|| *tags_by_pid.get(&ppid)?);
-                self.nested_tags.extend(self.other_tag(&process));
-                tags_by_pid.insert(pid, process.tag);
+                process.tag =
+                    (process.tag).or_else(|| reader.tag(pid)).or_else(|| parents.get(&ppid)?.tag);
+                self.nested_tags.extend(self.other_tag(process.tag));
+                let has_watchdog = supervisors.contains(&pid);
+                parents.insert(pid, Parent { session, tag: process.tag, has_watchdog });
                 sessions.insert(session);
                 members.push(process);
             }
@@ -273,7 +292,7 @@ impl Descendants {
         self.known_sessions = sessions;
         // The leader of a member's group may be a process that the scan has not read.
         let unread_leaders = members.iter().map(|member| member.stat.pgrp).filter(|leader| {
-            !tags_by_pid.contains_key(leader)
+            !parents.contains_key(leader)
                 && Pid::from_raw(*leader)
                     .is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
         });
@@ -296,20 +315,29 @@ impl Descendants {
         pids.into_iter().rev().filter_map(read).collect()
     }
 
+    /// Whether the process is in another session than `parent`, and is its child only because that is a nested redlatch.
+    /// Such a parent has a watchdog while its job runs, and the process has that job's tag unless `su` has reset it.
+    fn is_adopted_daemon(&self, stat: &Stat, parent: &Parent, reader: &Reader) -> bool {
+        stat.session != parent.session && {
+            let tag = reader.tag(stat.pid);
+            tag != parent.tag && (parent.has_watchdog || self.other_tag(tag).is_some())
+        }
+    }
+
     /// Whether `process` belongs to the job regardless of its parent.
     fn is_known(&self, process: &Process) -> bool {
         let Process { stat, tag } = process;
         *tag == Some(self.tag)
             || self.is_nested(process)
             // An orphan of a nested job, now our child. Its redlatch may have exited before any scan found it.
-            || stat.ppid == self.supervisor.as_raw_pid() && self.other_tag(process).is_some()
+            || stat.ppid == self.supervisor.as_raw_pid() && self.other_tag(*tag).is_some()
             || self.group.is_some_and(|group| group.as_raw_pid() == stat.pgrp)
             || self.known_members.contains(&process.id())
     }
 
-    /// The tag of `process`, unless it is the tag of this job or of the outer job.
-    fn other_tag(&self, process: &Process) -> Option<Tag> {
-        process.tag.filter(|tag| *tag != self.tag && Some(*tag) != self.outer_tag)
+    /// Returns `tag`, unless it is the tag of this job or of the outer job.
+    fn other_tag(&self, tag: Option<Tag>) -> Option<Tag> {
+        tag.filter(|tag| *tag != self.tag && Some(*tag) != self.outer_tag)
     }
 
     /// Whether `process` belongs to a nested job.

@@ -33,7 +33,7 @@ use crate::output::{event::Event, reporter::Reporter};
 
 /// The watchdog's process name. It does not contain "redlatch", so that `pkill redlatch` spares the watchdog. Tools
 /// that match on the executable's path still kill it.
-const NAME: &str = "job-watchdog";
+pub(super) const NAME: &str = "job-watchdog";
 const ARGUMENT: &str = "--internal-watchdog";
 /// How many times a watchdog that has died is replaced.
 const MAX_RESTARTS: u32 = 5;
