@@ -24,6 +24,8 @@ mod contention;
 mod conventions;
 mod cron;
 #[cfg(target_os = "linux")]
+mod daemons;
+#[cfg(target_os = "linux")]
 mod descendants;
 mod doctor;
 mod exit_codes;

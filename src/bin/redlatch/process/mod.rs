@@ -41,6 +41,10 @@ use crate::{
 /// signals during that time.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(10);
 
+/// How long processes may take to leave the job's group after a normal exit. A daemon that was started last may not have
+/// called `setsid` yet.
+const DETACH_TIME: Duration = Duration::from_millis(200);
+
 /// How often to check whether redlatch is in the foreground, while the job is waiting for the terminal.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -205,7 +209,10 @@ impl Supervisor<'_> {
     /// Terminates the processes that outlived the main process, because the lock is about to be released.
     async fn on_exit(&mut self, code: u8, scope: Scope) -> Outcome {
         self.terminal.take_back();
-        let mut all_exited = !self.child.any_alive(scope).await;
+        let mut all_exited = match scope {
+            Scope::Group => self.child.wait_for_exit(scope, self.before_expiry(DETACH_TIME)).await,
+            Scope::Descendants => !self.child.any_alive(scope).await,
+        };
         if !all_exited {
             self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
             all_exited = self.terminate_processes(scope, LEFTOVER_GRACE.min(self.grace)).await;
@@ -240,14 +247,18 @@ impl Supervisor<'_> {
     /// Sends TERM, then KILL after `term_grace`, or earlier if the processes would otherwise outlive the lock. Returns
     /// whether all of them have ended.
     async fn terminate_processes(&mut self, scope: Scope, term_grace: Duration) -> bool {
-        let latest_kill = self.guard.valid_until().checked_sub(kill_margin(self.grace));
-        let now = Instant::now();
-        let kill_at = latest_kill.map_or(now, |latest_kill| latest_kill.min(now + term_grace));
-        let all_exited = self.child.terminate(scope, kill_at).await;
+        let all_exited = self.child.terminate(scope, self.before_expiry(term_grace)).await;
         if !all_exited {
             self.reporter.emit(&Event::NotKilled { key: self.key() });
         }
         all_exited
+    }
+
+    /// The end of `delay`, or the last moment for KILL if that is earlier.
+    fn before_expiry(&self, delay: Duration) -> Instant {
+        let latest_kill = self.guard.valid_until().checked_sub(kill_margin(self.grace));
+        let now = Instant::now();
+        latest_kill.map_or(now, |latest_kill| latest_kill.min(now + delay))
     }
 
     /// Handles a signal that redlatch received.
