@@ -210,7 +210,8 @@ async fn leader_subcommand_shows_current_leader_and_changes() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn standby_without_terminal_ignores_reload_signals() {
-    const RELOAD: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
+    const RELOAD: [Signal; 5] =
+        [Signal::HUP, Signal::USR1, Signal::USR2, Signal::TTIN, Signal::TTOU];
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let url = servers[0].create_user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "");
     assert!(servers[0].foreign_lock("job", "another", Duration::from_secs(600)));

@@ -53,6 +53,61 @@ async fn tstp_does_not_suspend_redlatch_during_job() {
     running.finish().await.assert_code(0);
 }
 
+/// redlatch has a process group of its own within a session, as under supervisord. In a new session, the kernel would
+/// discard the signals that stop a process.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn no_catchable_signal_leaves_job_running_without_renewal() {
+    use crate::descendants::{STEP, alive};
+
+    let servers = [Server::start()];
+    let check = async |(task, number): (&str, i32)| {
+        let (workdir, key) = (WorkDir::new(), format!("{task}-{number}"));
+        std::fs::write(workdir.path("step"), STEP).unwrap();
+        let script = "trap '' INT QUIT USR1 USR2 TTIN TTOU; exec sh step job > /dev/null 2>&1";
+        let mut command = redlatch(&servers, &[task, "--ttl", "6s", &key, "sh", "-c", script]);
+        let running = Running::start(workdir.apply_to(&mut command).process_group(0));
+        workdir.wait_for_file("job").await;
+        let mut kill = tokio::process::Command::new("sh");
+        kill.args(["-c", &format!("kill -{number} {}", running.pid())]);
+        assert!(kill.status().await.unwrap().success());
+        servers[0].command(&["PERSIST", &key]);
+        eventually(&format!("{key}: the lock is renewed, or the job has ended"), async || {
+            servers[0].pttl(&key).is_some() || alive(&workdir, "job") == 0
+        })
+        .await;
+    };
+    // 34 and 64 are the first and the last real-time signal.
+    let uncatchable = [Signal::KILL, Signal::STOP].map(Signal::as_raw);
+    let numbers = (1..=31).chain([34, 64]).filter(|number| !uncatchable.contains(number));
+    for task in ["run", "lead"] {
+        futures_util::future::join_all(numbers.clone().map(|number| (task, number)).map(check))
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn ttin_and_ttou_reach_only_main_process_and_suspend_nothing() {
+    let servers = [Server::start()];
+    for (signal, name) in [(Signal::TTIN, "TTIN"), (Signal::TTOU, "TTOU")] {
+        let workdir = WorkDir::new();
+        // The worker has no handler, and the main process has one for the first signal only.
+        let script = format!(
+            "until test -e stop; do sleep 0.02; done &
+             trap 'trap - {name}; echo yes > heard' {name}; echo up > up; wait; wait"
+        );
+        let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", &script]);
+        let mut running = Running::start(workdir.apply_to(&mut command).process_group(0));
+        workdir.wait_for_file("up").await;
+        running.signal(signal);
+        workdir.wait_for_file("heard").await;
+        running.signal(signal);
+        running.wait_for_stderr("cannot be suspended").await;
+        std::fs::write(workdir.path("stop"), "").unwrap();
+        running.finish().await.assert_code(0);
+    }
+}
+
 #[tokio::test]
 async fn command_killed_by_signal_exits_128_plus_signal() {
     let servers = [Server::start()];

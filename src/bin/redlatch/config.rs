@@ -282,8 +282,8 @@ impl Login {
     pub(crate) async fn prefetch_password(&self, task: &Task) -> Option<Signal> {
         let password = self.password.as_ref()?;
         // By default these signals would terminate redlatch immediately and orphan the password command.
-        let mut signals = Signals::catch(FORWARDED).ok()?;
         let ignored = if matches!(task, Task::Lead(_)) { standby::ignored_signals() } else { &[] };
+        let mut signals = Signals::catch(&[FORWARDED, ignored].concat()).ok()?;
         select! {
             biased;
             signal = standby::next_signal(&mut signals, ignored) => return Some(signal),

@@ -13,9 +13,9 @@ use crate::process::signals::Signals;
 pub(crate) fn ignored_signals() -> &'static [Signal] {
     let has_terminal = File::open("/dev/tty").is_ok();
     if has_terminal {
-        &[Signal::USR1, Signal::USR2]
+        &[Signal::USR1, Signal::USR2, Signal::TTIN, Signal::TTOU]
     } else {
-        &[Signal::HUP, Signal::USR1, Signal::USR2]
+        &[Signal::HUP, Signal::USR1, Signal::USR2, Signal::TTIN, Signal::TTOU]
     }
 }
 

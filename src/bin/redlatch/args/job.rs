@@ -23,7 +23,7 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 /// Run a command while holding a lock
 ///
 /// redlatch acquires the lock, renews it while the command runs, and releases it. It forwards TERM, INT, HUP,
-/// QUIT, USR1 and USR2: see --forward-to. The exit code is the command's, or 128 + n if signal n killed it.
+/// QUIT, USR1, USR2, TTIN and TTOU: see --forward-to. The exit code is the command's, or 128 + n if signal n killed it.
 ///
 /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
@@ -158,7 +158,7 @@ pub(crate) struct JobArgs {
 /// The values of `--forward-to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ForwardTo {
-    /// TERM and INT go to the command and its descendants, other signals to its process group
+    /// TERM and INT go to the command and its descendants, TTIN and TTOU to its main process, others to its process group
     Job,
     /// All signals go to the command's main process only
     Command,
@@ -215,7 +215,7 @@ impl Run {
 /// systemd. On TERM or INT, redlatch terminates the command, resigns and exits. The command gets its term in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each leader.
 ///
-/// A standby ignores USR1 and USR2, and HUP unless it has a terminal.
+/// A standby ignores USR1, USR2, TTIN and TTOU, and HUP unless it has a terminal.
 #[derive(Args, Debug)]
 #[command(after_long_help = exit::help())]
 pub(crate) struct Lead {

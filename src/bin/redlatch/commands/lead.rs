@@ -31,11 +31,11 @@ pub(super) async fn lead(
     options: &Options,
     reporter: &Reporter,
 ) -> Result<u8, Failure> {
-    let mut signals = match Signals::catch(FORWARDED) {
+    let ignored = standby::ignored_signals();
+    let mut signals = match Signals::catch(&[FORWARDED, ignored].concat()) {
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
-    let ignored = standby::ignored_signals();
     let ttl = lead.ttl.unwrap_or_else(|| options.cap_default_ttl(DEFAULT_TTL));
     let leader = lead.job_args.holder();
     let election = manager.election(&lead.name).ttl(ttl).holder(&*leader);

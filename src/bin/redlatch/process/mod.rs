@@ -12,7 +12,7 @@ mod tag;
 pub(crate) mod terminal;
 pub(crate) mod watchdog;
 
-use std::{ffi::OsString, io, pin::pin, time::Duration};
+use std::{ffi::OsString, io, mem, pin::pin, time::Duration};
 
 use redlatch::{LockGuard, LossReason, internals::config::redact};
 use rustix::process::Signal;
@@ -24,7 +24,7 @@ use tokio::{
 use self::{
     child::{Child, Scope, StateChange},
     descendants::Recipients,
-    signals::{SUSPENDING, Signals, TERMINATING},
+    signals::{SUSPENDING, Signals, TERMINAL_ACCESS, TERMINATING},
     terminal::Terminal,
 };
 use crate::{
@@ -78,6 +78,8 @@ struct Supervisor<'a> {
     interrupted_by: Option<Signal>,
     /// Whether any signal was forwarded to the job.
     was_signalled: bool,
+    /// Whether TTIN or TTOU was forwarded since the main process last stopped.
+    may_have_suspended: bool,
 }
 
 /// How a job ended. `interrupted_by` is the TERM or INT, if any, that redlatch received while the job was running.
@@ -103,7 +105,7 @@ impl Job<'_> {
     ) -> io::Result<Outcome> {
         // The limit counts from the acquisition, and spawning can be slow.
         let hold_deadline = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
-        // Catch TSTP before spawning, so that it cannot suspend redlatch while the job starts.
+        // Catch these before spawning, so that they cannot suspend redlatch while the job starts.
         signals.also_catch(SUSPENDING)?;
         let child = Child::start(self, guard, reporter)?;
         let terminal = Terminal::open();
@@ -121,6 +123,7 @@ impl Job<'_> {
             needs_terminal,
             interrupted_by,
             was_signalled: false,
+            may_have_suspended: false,
         };
         let outcome = supervisor.supervise(signals).await;
         supervisor.child.detach();
@@ -280,7 +283,9 @@ impl Supervisor<'_> {
     async fn forward(&mut self, signal: Signal) -> bool {
         self.was_signalled = true;
         let is_terminating = TERMINATING.contains(&signal);
-        let recipients = match self.forward_to {
+        let is_suspending = TERMINAL_ACCESS.contains(&signal);
+        self.may_have_suspended |= is_suspending;
+        let recipients = match if is_suspending { ForwardTo::Command } else { self.forward_to } {
             ForwardTo::Command => Recipients::Process(self.child.group()),
             ForwardTo::Job if is_terminating => Recipients::Members,
             ForwardTo::Job => Recipients::Group,
@@ -293,12 +298,15 @@ impl Supervisor<'_> {
         self.child.signal(recipients, &[signal, Signal::CONT]).await
     }
 
-    /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP), and lends the terminal after TTIN or TTOU.
+    /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP) and the effect of a forwarded signal, and lends the
+    /// terminal after any other TTIN or TTOU.
     fn on_stop(&mut self, signal: i32) {
-        if signal == Signal::TSTP.as_raw() {
+        let is_terminal_access = TERMINAL_ACCESS.iter().any(|other| other.as_raw() == signal);
+        let was_forwarded = mem::take(&mut self.may_have_suspended) && is_terminal_access;
+        if signal == Signal::TSTP.as_raw() || was_forwarded {
             self.child.resume();
             self.reporter.emit(&Event::NotSuspended { key: self.key() });
-        } else if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
+        } else if is_terminal_access {
             self.needs_terminal = true;
             self.lend_terminal();
             if self.needs_terminal {

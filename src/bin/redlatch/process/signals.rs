@@ -23,8 +23,13 @@ pub(crate) const FORWARDED: &[Signal] =
 /// of them, because many programs treat it as a request to reload their configuration.
 pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
-/// Signals that would suspend redlatch.
-pub(super) const SUSPENDING: &[Signal] = &[Signal::TSTP];
+/// Signals that would suspend redlatch. Any other signal that it does not catch has no effect or ends it, and the
+/// watchdog then kills the job.
+pub(super) const SUSPENDING: &[Signal] = &[Signal::TSTP, Signal::TTIN, Signal::TTOU];
+
+/// The suspending signals that some services take as commands, for example to add a worker. They are forwarded to the main
+/// process alone, because they would stop its workers.
+pub(super) const TERMINAL_ACCESS: &[Signal] = &[Signal::TTIN, Signal::TTOU];
 
 /// A set of caught signals. tokio keeps the handlers installed for the life of the process.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use nix::sys::signal::{self, SigSet};
+use nix::sys::signal::{self, SigSet, SigmaskHow};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpgrp, kill_current_process_group, test_kill_process_group},
@@ -30,10 +30,8 @@ pub(super) struct Terminal {
 
 impl Terminal {
     pub(super) fn open() -> Self {
-        // A background process that calls `tcsetpgrp` is stopped by SIGTTOU, unless the signal is blocked.
-        let is_blocked = sigttou_set().thread_block().is_ok();
         let tty = File::options().read(true).write(true).open("/dev/tty");
-        Self { tty: tty.ok().filter(|_| is_blocked), lent_to: None, original_modes: None }
+        Self { tty: tty.ok(), lent_to: None, original_modes: None }
     }
 
     /// Whether stdin and stdout are both terminals, in which case the job gets the terminal from the start. In a
@@ -48,7 +46,7 @@ impl Terminal {
         let modes = tcgetattr(tty).ok();
         match tcgetpgrp(tty) {
             Ok(foreground) if foreground == group => true,
-            Ok(foreground) if foreground == getpgrp() && tcsetpgrp(tty, group).is_ok() => {
+            Ok(foreground) if foreground == getpgrp() && without_ttou(|| tcsetpgrp(tty, group)) => {
                 self.lent_to = Some(group);
                 self.original_modes = self.original_modes.take().or(modes);
                 SHOULD_PROPAGATE_INT.store(true, Ordering::Relaxed);
@@ -65,7 +63,7 @@ impl Terminal {
             && let Ok(foreground) = tcgetpgrp(tty)
             && (foreground == group || test_kill_process_group(foreground) == Err(Errno::SRCH))
         {
-            let _done = tcsetpgrp(tty, getpgrp());
+            without_ttou(|| tcsetpgrp(tty, getpgrp()));
         }
     }
 
@@ -75,7 +73,7 @@ impl Terminal {
         if let (Some(tty), Some(modes)) = (&self.tty, &self.original_modes)
             && tcgetpgrp(tty) == Ok(getpgrp())
         {
-            let _restored = tcsetattr(tty, OptionalActions::Now, modes);
+            without_ttou(|| tcsetattr(tty, OptionalActions::Now, modes));
         }
     }
 }
@@ -83,9 +81,16 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back();
-        // Unblock SIGTTOU, or the next job would inherit it as blocked.
-        let _unblocked = sigttou_set().thread_unblock();
     }
+}
+
+/// Changes the terminal, and returns whether that has worked. In a background process, the change would raise SIGTTOU
+/// instead, unless the signal is blocked.
+fn without_ttou(change: impl FnOnce() -> rustix::io::Result<()>) -> bool {
+    let Ok(mask) = sigttou_set().thread_swap_mask(SigmaskHow::SIG_BLOCK) else { return false };
+    let result = change();
+    let _restored = mask.thread_set_mask();
+    result.is_ok()
 }
 
 /// Lets the calling thread write to the terminal from the background, even with `stty tostop`.
