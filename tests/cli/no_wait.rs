@@ -48,6 +48,17 @@ async fn no_wait_exits_69_after_outage_patience() {
     }
 }
 
+/// Another host may have run the job at the start of the outage, and its key would be gone by the end.
+#[tokio::test]
+async fn no_wait_retries_outage_for_less_time_than_key_is_kept() {
+    let servers = [Server::start()];
+    servers[0].kill();
+    for options in [&["-n", "--min-hold=1s"][..], &["--once=1s"]] {
+        let args = [&PATIENT_RUN, options, &["k", "true"]].concat();
+        run_on(&servers, &args).await.assert_code(69).assert_stderr("refused");
+    }
+}
+
 #[tokio::test]
 async fn no_wait_does_not_retry_permanent_error() {
     let server = Server::start();

@@ -107,7 +107,7 @@ async fn acquire_request(
     let ordinary = async {
         if run.no_wait || run.once.is_some() && run.wait.is_none() {
             let outage_timeout = options.outage_patience.unwrap_or(DEFAULT_OUTAGE_TIMEOUT);
-            no_wait::retry_outages(outage_timeout, acquire).await
+            no_wait::retry_outages(outage_timeout, run.min_hold.or(run.once), acquire).await
         } else {
             acquire().await
         }

@@ -3,6 +3,9 @@
 //! An attempt that timed out may still be granted when the server recovers. Such a *late grant* is released in the
 //! background, but until then it looks like a holder. If all hosts gave up because of one, none would run the job. So a
 //! refusal that follows an outage is retried for a short time too.
+//!
+//! With `--min-hold` or `--once`, another host may have run the job meanwhile. All retries then end after half of that time,
+//! while its key still exists.
 
 use std::time::Duration;
 
@@ -38,12 +41,16 @@ impl<'a> Cause<'a> {
     }
 }
 
-/// Makes an attempt. If it fails because of an outage, repeats it until `outage_timeout` has passed.
+/// Makes an attempt. If it fails because of an outage, repeats it until `outage_timeout` has passed. `kept_for` is how long
+/// the key stays after a run of the job.
 pub(super) async fn retry_outages(
     outage_timeout: Duration,
+    kept_for: Option<Duration>,
     attempt: impl AsyncFn() -> Result<LockGuard, NotAcquired>,
 ) -> Result<LockGuard, NotAcquired> {
     let started = Instant::now();
+    let max_retry_time =
+        kept_for.filter(|time| !time.is_zero()).map_or(Duration::MAX, |time| time / 2);
     let mut had_outage = false;
     let mut refused_since = None;
     loop {
@@ -66,6 +73,7 @@ pub(super) async fn retry_outages(
             }
             Cause::Held { .. } | Cause::Final => Duration::ZERO,
         };
+        let time_left = time_left.min(max_retry_time.saturating_sub(started.elapsed()));
         if time_left.is_zero() {
             return Err(not_acquired);
         }
