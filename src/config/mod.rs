@@ -159,9 +159,14 @@ impl NamedFile {
     #[cfg(feature = "tls-rustls")]
     pub(crate) fn read_pem(&self) -> Result<String> {
         let bytes = self.read_within_limit()?;
-        // NUL bytes indicate UTF-16.
-        if bytes.contains(&0) {
+        if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
             return decode(bytes).map_err(|problem| self.read_error(&problem));
+        }
+        if bytes.contains(&0) {
+            return Err(self.read_error(
+                "it is binary or UTF-16, and not PEM; convert DER with `openssl x509 -inform der`, or a key with \
+                 `openssl pkey -inform der`",
+            ));
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }

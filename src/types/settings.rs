@@ -84,11 +84,14 @@ impl Settings {
 
     /// Rejects a `min_hold` above the maximum TTL.
     pub(crate) fn check_min_hold(&self, min_hold: Duration) -> Result<()> {
-        let max = self.restart_quarantine.unwrap_or(MAX_TTL);
+        let (limit, max) = match self.restart_quarantine {
+            Some(max_ttl) => ("restart quarantine", max_ttl),
+            None => ("maximum", MAX_TTL),
+        };
         if min_hold <= max {
             return Ok(());
         }
-        Err(Error::config(format!("`min_hold` of {min_hold:?} exceeds the maximum of {max:?}")))
+        Err(Error::config(format!("`min_hold` of {min_hold:?} exceeds the {limit} of {max:?}")))
     }
 }
 

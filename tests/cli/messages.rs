@@ -22,8 +22,12 @@ async fn run_in(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Finishe
 async fn single_dead_server_is_named_with_cause() {
     let servers = [Server::start()];
     servers[0].kill();
-    let expected = format!("is unavailable: cannot connect to {}: ", servers[0].name());
-    for args in [&["run", "-n", "k", "true"][..], &["inspect", "k"], &["list"]] {
+    for (args, subject) in [
+        (&["run", "-n", "k", "true"][..], "lock \"k\" is unavailable"),
+        (&["inspect", "k"], "lock \"k\" is unavailable"),
+        (&["list"], "redlatch: cannot list the locks"),
+    ] {
+        let expected = format!("{subject}: cannot connect to {}: ", servers[0].name());
         let ended = run_on(&servers, args).await;
         ended.assert_code(69).assert_stderr(&expected).assert_stderr("refused");
     }
@@ -165,4 +169,39 @@ async fn max_hold_names_grace_in_help_and_message() {
         .assert_code(70)
         .assert_stderr("--max-hold ends the lock in ")
         .assert_stderr("(--grace sets how early TERM is sent)");
+}
+
+#[tokio::test]
+async fn quiet_ping_names_only_dead_server() {
+    let servers = Server::start_many(3);
+    run_on(&servers, &["-q", "ping"]).await.assert_code(0).assert_silent();
+    servers[1].kill();
+    let ended = run_on(&servers, &["-q", "ping"]).await;
+    ended.assert_code(0).assert_stdout(&servers[1].name());
+    assert_eq!(ended.out.lines().count(), 1, "{ended:?}");
+}
+
+#[tokio::test]
+async fn der_certificate_is_rejected_with_advice_to_use_pem() {
+    let workdir = WorkDir::new();
+    // The start of a certificate, and of an EC key that happens to have no NUL byte.
+    for der in [&b"\x30\x82\x01\x00\x30\x81\xa7"[..], b"\x30\x77\x02\x01\x01\x04\x20\xf3"] {
+        fs::write(workdir.path("ca.der"), der).unwrap();
+        let args = ["--nodes", "rediss://127.0.0.1:1", "--tls-ca", "ca.der", "ping"];
+        let ended = run_in(&workdir, &[], &args).await;
+        ended.assert_code(64).assert_stderr("PEM");
+        assert!(!ended.err.contains("UTF-8"), "{ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn password_variable_is_answered_with_places_for_password() {
+    let servers = [Server::start()];
+    for name in ["REDLATCH_PASSWORD", "REDLATCH_PASS", "REDLATCH_PASSWORD_FILE", "REDLATCH_AUTH"] {
+        let mut command = redlatch(&servers, &["ping"]);
+        command.env(name, "hunter2");
+        let ended = run(command).await;
+        ended.assert_code(0).assert_stderr("put a password into the URL");
+        assert!(!ended.err.contains("hunter2") && !ended.err.contains("TIMEOUT"), "{ended:?}");
+    }
 }

@@ -82,10 +82,12 @@ async fn once_waits_for_running_command_only_with_wait() {
 #[tokio::test]
 async fn once_rejects_excessive_period_and_min_hold() {
     let servers = [Server::start()];
-    run_on(&servers, &["run", "--once", "31days", "k", "--", "true"])
-        .await
-        .assert_code(64)
-        .assert_stderr("`keep`");
+    for time in ["0", "31days"] {
+        run_on(&servers, &["run", "--once", time, "k", "--", "true"])
+            .await
+            .assert_code(64)
+            .assert_stderr("--once must be from 1 ms to 30 days");
+    }
     let both = ["run", "--once", "1h", "--min-hold", "1m", "k", "--", "true"];
     run_on(&servers, &both).await.assert_code(64);
 }

@@ -35,3 +35,11 @@ async fn break_works_with_short_quarantine() {
     run(bare_command(&args)).await.assert_code(0);
     assert_eq!(server.get("k"), None);
 }
+
+#[tokio::test]
+async fn min_hold_above_quarantine_is_rejected_with_its_name() {
+    let server = Server::start();
+    let url = server.url();
+    let args = with_quarantine(&url, &["30s", "run", "-n", "--min-hold", "60s", "k", "true"]);
+    run(bare_command(&args)).await.assert_code(64).assert_stderr("restart quarantine of 30s");
+}

@@ -37,6 +37,8 @@ const INVISIBLE_CHARS: [char; 2] = ['\u{feff}', '\u{200b}'];
 
 /// Words in the names that other tools use for what `REDLATCH_NODES` holds.
 const NODES_SYNONYMS: [&str; 4] = ["URL", "URLS", "HOST", "HOSTS"];
+/// The last words in the names of variables that hold a password for other tools.
+const PASSWORD_SYNONYMS: [&str; 4] = ["PASSWORD", "PASSWD", "PASS", "AUTH"];
 /// The Jaro-Winkler similarity from which a variable counts as a misspelling of a setting.
 const MIN_SIMILARITY: f64 = 0.8;
 /// A shorter name is part of a setting's name only by chance.
@@ -117,7 +119,13 @@ pub(crate) fn redact_arguments(error: &mut clap::Error) {
 /// Warns about unknown `REDLATCH_*` variables, and suggests a known name if one is close.
 pub(crate) fn warn_unknown_env_vars(reporter: &Reporter) {
     for name in unknown_variables() {
-        let suggestion = closest_setting(&name).map(|setting| format!(": did you mean {setting}?"));
+        let suggestion = match is_meant_as_password(&name) {
+            true => Some(format!(
+                ": put a password into the URL, as in redis://:PASSWORD@host, or print it with {}",
+                vars::PASSWORD_COMMAND.name
+            )),
+            false => closest_setting(&name).map(|setting| format!(": did you mean {setting}?")),
+        };
         let name = printable(&name);
         let message =
             format!("unknown environment variable {name}{}", suggestion.unwrap_or_default());
@@ -136,6 +144,12 @@ pub(crate) fn warn_long_node_timeout(options: &Options, reporter: &Reporter) {
         );
         reporter.warn_about_setting(message);
     }
+}
+
+fn is_meant_as_password(name: &str) -> bool {
+    let name = name.to_uppercase();
+    let last_word = name.trim_end_matches("_FILE").rsplit('_').next();
+    last_word.is_some_and(|word| PASSWORD_SYNONYMS.contains(&word))
 }
 
 /// The known variable that was probably meant by `name`, if any.

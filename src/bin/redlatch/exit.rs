@@ -109,16 +109,20 @@ pub(crate) enum Failure {
     Usage(String),
     /// An error from the lock manager.
     Lock(Error),
+    /// An error of `list`, whose key is a pattern and not a lock.
+    List(Error),
 }
 
 impl Failure {
     pub(crate) fn code(&self) -> u8 {
         match self {
-            Self::Usage(_) | Self::Lock(Error::Config { .. }) => USAGE,
+            Self::Usage(_)
+            | Self::Lock(Error::Config { .. })
+            | Self::List(Error::Config { .. }) => USAGE,
             Self::Lock(Error::NotHeld { .. } | Error::Lost { .. } | Error::Closed) => LOST,
             Self::Lock(error) if error.is_contended() => HELD,
             // Includes servers that replied too slowly for the TTL.
-            Self::Lock(_) => UNAVAILABLE,
+            Self::Lock(_) | Self::List(_) => UNAVAILABLE,
         }
     }
 
@@ -150,7 +154,7 @@ impl Failure {
     /// The key of the lock that the error concerns, if any.
     pub(crate) fn key(&self) -> Option<&str> {
         match self {
-            Self::Usage(_) => None,
+            Self::Usage(_) | Self::List(_) => None,
             Self::Lock(error) => error.key(),
         }
     }
@@ -167,6 +171,14 @@ impl Display for Failure {
         match self {
             Self::Usage(message) => f.write_str(message),
             Self::Lock(error) => f.write_str(&format::error_chain(error)),
+            Self::List(error) => {
+                let subject = format!("lock {:?} is unavailable", error.key().unwrap_or_default());
+                f.write_str(&format::error_chain(error).replacen(
+                    &subject,
+                    "cannot list the locks",
+                    1,
+                ))
+            }
         }
     }
 }

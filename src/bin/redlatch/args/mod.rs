@@ -207,7 +207,7 @@ pub(crate) enum Task {
     },
     /// Check that every server responds
     ///
-    /// The exit code is 0 if a majority responds, otherwise 69.
+    /// The exit code is 0 if a majority responds, otherwise 69. With --quiet, only the servers that fail are shown.
     Ping,
     /// Check the servers for problems that make locks unsafe: replicas, eviction, missing ACL permissions, clock skew
     ///

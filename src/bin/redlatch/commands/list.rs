@@ -20,7 +20,7 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
-        format::{Size, Timestamp, error_chain, printable, render_table, shell_quote},
+        format::{Size, Timestamp, printable, render_table, shell_quote},
         holder::{self, HolderInfo},
         print,
         reporter::Reporter,
@@ -46,7 +46,7 @@ pub(super) async fn list(
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let locks = held_locks(pattern, limit, manager).await?;
+    let locks = held_locks(pattern, limit, manager).await.map_err(Failure::List)?;
     let width = locks.iter().map(|lock| printable(&lock.key).chars().count()).max();
     for lock in &locks {
         output::print_report(&Line { lock, width: width.unwrap_or_default() }, options);
@@ -166,7 +166,7 @@ pub(super) async fn watch(
                 match locks {
                     Ok(locks) => table.update(locks),
                     Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error.into()),
-                    Err(error) => table.last_error = Some(error_chain(&error)),
+                    Err(error) => table.last_error = Some(Failure::List(error).to_string()),
                 }
                 table.draw();
                 // Poll less often if a scan is slow, to limit the load on the servers.

@@ -19,7 +19,10 @@ use crate::{
 pub(super) async fn ping(manager: &LockManager, options: &Options) -> u8 {
     let nodes: Vec<Health> = manager.ping().await.iter().map(Health::new).collect();
     for node in &nodes {
-        output::print_report(node, options);
+        match node.error {
+            Some(_) => output::print_problem(node, options),
+            None => output::print_report(node, options),
+        }
     }
     let alive_count = nodes.iter().filter(|node| node.error.is_none()).count();
     if alive_count > nodes.len() / 2 { 0 } else { exit::UNAVAILABLE }

@@ -34,9 +34,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints a result as text or as one line of JSON. Prints nothing with `--quiet`.
 pub(crate) fn print_report(report: &(impl Display + Serialize), options: &Options) {
-    if options.quiet {
-        return;
+    if !options.quiet {
+        print_problem(report, options);
     }
+}
+
+/// Like [`print_report`], but also with `--quiet`.
+pub(crate) fn print_problem(report: &(impl Display + Serialize), options: &Options) {
     let text = match options.json {
         true => serde_json::to_string(report).unwrap_or_else(|error| error.to_string()),
         false => report.to_string(),

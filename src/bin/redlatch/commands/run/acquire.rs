@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use redlatch::{
-    LockAnyRequest, LockGuard, LockManager, LockRequest, Once, internals::DEFAULT_OUTAGE_TIMEOUT,
+    Error, LockAnyRequest, LockGuard, LockManager, LockRequest, Once,
+    internals::DEFAULT_OUTAGE_TIMEOUT,
 };
 use tokio::select;
 
@@ -149,7 +150,14 @@ async fn acquire_once(
         Some(timeout) => request.wait_timeout(timeout),
         None => request,
     };
-    match request.acquire_once(done_ttl).await? {
+    // The library names its own parameter.
+    let name_option = |error| match error {
+        Error::Config { message, .. } if message.contains("`keep`") => {
+            Failure::Usage(message.replace("`keep`", "--once"))
+        }
+        error => error.into(),
+    };
+    match request.acquire_once(done_ttl).await.map_err(name_option)? {
         Once::Ran(guard) => Ok(guard),
         Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
         Once::Running { holder, .. } => Err(NotAcquired::RunningElsewhere { holder }),
