@@ -36,6 +36,12 @@ pub(super) static OLD_VERSION: Check = Check {
     consequence: "scripts can fail there, so locks may not be granted or released",
     advice: "upgrade to Redis 6.2 or later, or to Valkey",
 };
+pub(super) static UNTESTED_VERSION: Check = Check {
+    code: "old-version",
+    severity: Severity::Warning,
+    consequence: "locks work there, but redlatch is not tested on it, and its ACLs have no channel permissions",
+    advice: "upgrade to Redis 6.2 or later, or to Valkey, if you can",
+};
 pub(super) static ACL_PERMISSIONS: Check = Check {
     code: "rights",
     severity: Severity::Critical,

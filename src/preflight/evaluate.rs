@@ -10,7 +10,7 @@ use super::{
     checks::{
         CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
         NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT,
-        WRITES_REFUSED,
+        UNTESTED_VERSION, WRITES_REFUSED,
     },
     with_location,
 };
@@ -20,7 +20,9 @@ use crate::{
     types::validity::majority_size,
 };
 
-const MIN_VERSION: (u32, u32) = (6, 2);
+/// The scripts need `KEEPTTL`.
+const MIN_VERSION: (u32, u32) = (6, 0);
+const MIN_TESTED_VERSION: (u32, u32) = (6, 2);
 
 /// The offset of this machine's clock, against which all offsets are measured.
 const LOCAL_CLOCK: ClockOffset = ClockOffset { min: 0, max: 0 };
@@ -80,7 +82,7 @@ fn check_server(input: &EvaluationInput, node: &NodeReport, server: &ServerInfo)
     let checks = [
         check_master_role(server).map(|problem| NOT_MASTER.finding(None, problem)),
         check_writes(server).map(|problem| WRITES_REFUSED.finding(None, problem)),
-        check_version(server).map(|problem| OLD_VERSION.finding(None, problem)),
+        check_version(server),
         check_cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
         check_eviction(server).map(|problem| EVICTION.finding(None, problem)),
         check_persistence(input, server),
@@ -109,13 +111,15 @@ fn check_writes(server: &ServerInfo) -> Option<String> {
     Some(format!("it rejects writes: {write_error}"))
 }
 
-fn check_version(server: &ServerInfo) -> Option<String> {
+fn check_version(server: &ServerInfo) -> Option<Finding> {
     // Every Valkey is recent enough (it began at 7.2). Its `redis_version` is only there for compatibility.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
     let major = numbers.next()?;
     let minor = numbers.next().unwrap_or(0);
-    ((major, minor) < MIN_VERSION).then(|| format!("it is Redis {version}"))
+    let check = if (major, minor) < MIN_VERSION { &OLD_VERSION } else { &UNTESTED_VERSION };
+    ((major, minor) < MIN_TESTED_VERSION)
+        .then(|| check.finding(None, format!("it is Redis {version}")))
 }
 
 /// Reports a cluster member that is configured as a standalone node, and so refuses keys in other servers' hash slots.
@@ -358,15 +362,17 @@ mod tests {
 
     #[test]
     fn versions_before_6_2_are_old() {
-        for (version, is_old) in [
-            ("2.8.24", true),
-            ("6.0.16", true),
-            ("6.2.0", false),
-            ("10.0", false),
-            ("255.255.255", false),
+        for (version, severity) in [
+            ("2.8.24", Some(Severity::Critical)),
+            ("5.0.14", Some(Severity::Critical)),
+            ("6.0.16", Some(Severity::Warning)),
+            ("6.2.0", None),
+            ("10.0", None),
+            ("255.255.255", None),
         ] {
             let found = evaluate_single(|server| server.redis_version = Some(version.to_owned()));
-            assert_eq!(checks(&found) == ["old-version"], is_old, "{version}");
+            assert_eq!(checks(&found) == ["old-version"], severity.is_some(), "{version}");
+            assert_eq!(found.first().map(Finding::severity), severity, "{version}");
         }
     }
 

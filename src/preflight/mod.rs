@@ -30,7 +30,7 @@ use crate::{
 /// | `not-master` | critical* | the node is a replica, or a Sentinel |
 /// | `no-writes` | critical* | the server rejects writes: it cannot save, is full, or has too few replicas |
 /// | `no-command` | critical* | the server lacks a command that locks need, such as `EVAL` |
-/// | `old-version` | critical* | the server is older than Redis 6.2 |
+/// | `old-version` | critical*; warning for Redis 6.0 | the server is older than Redis 6.2 |
 /// | `rights` | critical* | the Redis user may not run a command that locks need, or may not access the prefix's keys |
 /// | `no-answer` | critical* | the node is unreachable or returns an error, which the finding includes |
 /// | `cluster-server` | warning | a standalone URL names one server of a cluster, which may lack some hash slots |
