@@ -199,15 +199,8 @@ impl Sentinel {
         self.auth.apply_certificates(server)
     }
 
-    /// Polls the Sentinels, then calls `open` for each possible master, best first, until a call succeeds. Returns that
-    /// connection, and a future that completes at the next failover.
-    async fn find_master<T: Send, F: Future<Output = Result<T, Failure>> + Send>(
-        &self,
-        open: impl Fn(Address) -> F + Send,
-        node_timeout: Duration,
-    ) -> Result<(T, FailoverWatch), Failure> {
-        let step_timeout = node_timeout.saturating_mul(2);
-        let started_at = Instant::now();
+    /// Starts to poll the Sentinels, and returns once their reports are enough to choose a master.
+    async fn poll_sentinels(&self, node_timeout: Duration, step_timeout: Duration) -> Poller {
         // The rest of the connect timeout is for the master, or for reporting which Sentinel has failed.
         let connect = connect_timeout(node_timeout) / 4 * 3;
         let mut poller = Poller::new(self, PollTimeouts { connect, query: step_timeout });
@@ -222,7 +215,19 @@ impl Sentinel {
             stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
         };
         stall_tolerant_timeout(node_timeout / 2, more_reports).await;
+        poller
+    }
 
+    /// Polls the Sentinels, then calls `open` for each possible master, best first, until a call succeeds. Returns that
+    /// connection, and a future that completes at the next failover.
+    async fn find_master<T: Send, F: Future<Output = Result<T, Failure>> + Send>(
+        &self,
+        open: impl Fn(Address) -> F + Send,
+        node_timeout: Duration,
+    ) -> Result<(T, FailoverWatch), Failure> {
+        let step_timeout = node_timeout.saturating_mul(2);
+        let started_at = Instant::now();
+        let mut poller = self.poll_sentinels(node_timeout, step_timeout).await;
         let mut tried = Vec::new();
         let mut last_failure = None;
         loop {
