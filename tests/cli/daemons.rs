@@ -90,3 +90,35 @@ async fn daemon_survives_if_it_leaves_group_just_after_normal_exit() {
     }
     assert!(has_survived);
 }
+
+/// `prlimit` resets the tag, as `su` does. The inner redlatch has no job any more while its release is delayed.
+#[tokio::test]
+async fn daemon_without_tag_survives_while_inner_lock_is_released() {
+    let (servers, inner) = ([Server::start()], Server::start());
+    let script = format!(
+        "REDLATCH_NODES={} $TOOL --node-timeout 10s run inner sh -c \
+         'prlimit --locks=unlimited setsid -f sh step daemon; echo $$ > job; until test -s end; do sleep 0.05; done'
+         true",
+        inner.url()
+    );
+    let (running, workdir) = start(&servers, "", RUN, &script).await;
+    workdir.wait_for_file("daemon").await;
+    inner.command(&["CLIENT", "PAUSE", "10000", "WRITE"]);
+    fs::write(workdir.path("end"), "end").unwrap();
+    let is_releasing =
+        async || format!("{:?}", inner.command(&["INFO", "clients"])).contains("blocked_clients:1");
+    eventually("the inner lock is being released", is_releasing).await;
+    running.signal(Signal::TERM);
+    running.finish().await;
+    assert_eq!(alive(&workdir, "daemon"), 1);
+}
+
+#[tokio::test]
+async fn failure_after_ttin_is_normal_exit() {
+    let servers = [Server::start()];
+    let script = "trap 'exit 1' TTIN; setsid sh step job & while true; do sleep 0.05; done";
+    let (running, workdir) = start(&servers, "", RUN, script).await;
+    running.signal(Signal::TTIN);
+    running.finish().await.assert_code(1);
+    assert_eq!(alive(&workdir, "job"), 1);
+}

@@ -322,3 +322,32 @@ async fn job_is_stopped_although_entry_of_other_process_blocks() {
         assert_eq!(alive(&workdir, "others"), 1);
     }
 }
+
+/// Each blocked entry delays a scan and costs a thread, so the number of threads shows how far the scan has got.
+#[tokio::test]
+async fn kill_does_not_wait_for_scan_of_many_blocked_entries() {
+    const BLOCKED_COUNT: usize = 30;
+    let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
+    if !unshare.is_ok_and(|status| status.success()) {
+        eprintln!("skipped: user and mount namespaces are not available");
+        return;
+    }
+    let before = format!(
+        r#"mkfifo stuck
+        for n in $(seq {BLOCKED_COUNT}); do setsid sh step others > /dev/null 2>&1 & echo $! >> blocked; done
+        exec unshare -Urm sh -c 'for pid in $(cat blocked); do mount --bind stuck /proc/$pid/stat; done
+            exec "$TOOL" "$@"' sh "$@""#
+    );
+    let servers = [Server::start()];
+    let task = ["run", "--ttl", "3s", "--max-hold", "3s", "--grace", "1s"];
+    let (running, workdir) = start(&servers, &before, &task, "exec sh step job").await;
+    let mut thread_count = 0;
+    let is_stopped = async || {
+        let count = fs::read_dir(format!("/proc/{}/task", running.pid())).map(Iterator::count);
+        let is_running = alive(&workdir, "job") > 0;
+        thread_count = if is_running { count.unwrap_or(thread_count) } else { thread_count };
+        !is_running
+    };
+    eventually("the job is killed", is_stopped).await;
+    assert!(thread_count < BLOCKED_COUNT - 3, "{thread_count}");
+}

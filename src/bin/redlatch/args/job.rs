@@ -76,7 +76,8 @@ pub(crate) struct Run {
     /// Do not wait for a holder: exit with 75 if the lock is held. An outage is still retried: see --outage-patience
     ///
     /// After an outage, a held lock is retried for a second too. So a job that takes less than the outage patience plus a
-    /// second can run on two hosts in turn. --min-hold prevents that: all retries end after half of its time.
+    /// second can run on two hosts in turn. A --min-hold of more than twice the node timeout prevents that, because no
+    /// retry starts after half of its time.
     #[arg(long, short, visible_alias = "nonblock", aliases = ["nb", "nonblocking"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 

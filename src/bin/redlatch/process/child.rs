@@ -186,9 +186,14 @@ impl Child {
     }
 
     /// Sends signals. Returns `false` if permission was denied, because the job runs as another user.
-    pub(super) async fn signal(&mut self, recipients: Recipients, signals: &[Signal]) -> bool {
+    pub(super) async fn signal(
+        &mut self,
+        recipients: Recipients,
+        signals: &[Signal],
+        scan_deadline: Option<Instant>,
+    ) -> bool {
         self.descendants
-            .signal(recipients, signals, |scan| self.watchdog.set_members_from(scan))
+            .signal(recipients, signals, scan_deadline, |scan| self.watchdog.set_members_from(scan))
             .await
     }
 
@@ -217,7 +222,7 @@ impl Child {
             Scope::Descendants => Recipients::Members,
         };
         // A stopped process handles TERM only once it continues.
-        self.signal(recipients, &[Signal::TERM, Signal::CONT]).await;
+        self.signal(recipients, &[Signal::TERM, Signal::CONT], Some(kill_at)).await;
         if self.wait_for_exit(scope, kill_at).await {
             return true;
         }
@@ -226,7 +231,7 @@ impl Child {
         // Send KILL repeatedly, because a process can move to a new group between the scan of `/proc` and the signal.
         let mut rounds = 0;
         while rounds < MIN_KILL_ROUNDS || Instant::now() < deadline {
-            self.signal(recipients, &[Signal::KILL]).await;
+            self.signal(recipients, &[Signal::KILL], None).await;
             sleep(POLL_INTERVAL).await;
             if !self.any_alive(scope).await {
                 return true;

@@ -28,7 +28,7 @@ use rustix::{
         test_kill_process_group, waitpid,
     },
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     scanner::{self, Reader, Scanner},
@@ -37,7 +37,7 @@ use super::{
 };
 
 /// How long a signal to the job's own group or main process may wait for the scan that precedes it.
-const MAX_SIGNAL_DELAY: Duration = Duration::from_millis(500);
+pub(super) const MAX_SIGNAL_DELAY: Duration = Duration::from_millis(500);
 
 /// Which processes get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl Process {
 struct Parent {
     session: i32,
     tag: Option<Tag>,
-    has_watchdog: bool,
+    is_redlatch: bool,
 }
 
 /// The result of a scan of `/proc`.
@@ -161,11 +161,13 @@ impl Descendants {
     /// Scans, passes the result to `on_scan`, and sends `signals`. Returns `false` if permission was denied for the job's
     /// own group or process.
     ///
-    /// The scan comes first, because if a signal ends a parent, its children can no longer be traced through it.
+    /// The scan comes first, because if a signal ends a parent, its children can no longer be traced through it. A
+    /// slow scan is abandoned at `deadline`, and only the job's own group or process has been signalled then.
     pub(super) async fn signal(
         &mut self,
         recipients: Recipients,
         signals: &[Signal],
+        deadline: Option<Instant>,
         on_scan: impl FnOnce(&Scan) + Send,
     ) -> bool {
         self.forget_empty_group();
@@ -181,7 +183,12 @@ impl Descendants {
                 Ok(scan) => (scan, None),
                 Err(_) => {
                     let was_permitted = send_all();
-                    (scan.await, Some(was_permitted))
+                    let scan = match deadline {
+                        Some(deadline) => timeout_at(deadline, scan).await,
+                        None => Ok(scan.await),
+                    };
+                    let Ok(scan) = scan else { return was_permitted };
+                    (scan, Some(was_permitted))
                 }
             }
         };
@@ -280,8 +287,10 @@ impl Descendants {
                 process.tag =
                     (process.tag).or_else(|| reader.tag(pid)).or_else(|| parents.get(&ppid)?.tag);
                 self.nested_tags.extend(self.other_tag(process.tag));
-                let has_watchdog = supervisors.contains(&pid);
-                parents.insert(pid, Parent { session, tag: process.tag, has_watchdog });
+                // The executable may have been renamed, and it has a watchdog only while its job runs.
+                let is_redlatch =
+                    process.stat.comm == env!("CARGO_BIN_NAME") || supervisors.contains(&pid);
+                parents.insert(pid, Parent { session, tag: process.tag, is_redlatch });
                 sessions.insert(session);
                 members.push(process);
             }
@@ -316,11 +325,11 @@ impl Descendants {
     }
 
     /// Whether the process is in another session than `parent`, and is its child only because that is a nested redlatch.
-    /// Such a parent has a watchdog while its job runs, and the process has that job's tag unless `su` has reset it.
+    /// The process then has the nested job's tag, unless `su` has reset it.
     fn is_adopted_daemon(&self, stat: &Stat, parent: &Parent, reader: &Reader) -> bool {
         stat.session != parent.session && {
             let tag = reader.tag(stat.pid);
-            tag != parent.tag && (parent.has_watchdog || self.other_tag(tag).is_some())
+            tag != parent.tag && (parent.is_redlatch || self.other_tag(tag).is_some())
         }
     }
 
@@ -391,7 +400,7 @@ mod tests {
         unrelated.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
         unrelated.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-        job.signal(Recipients::Members, &[Signal::KILL], |_| {}).await;
+        job.signal(Recipients::Members, &[Signal::KILL], None, |_| {}).await;
 
         assert_eq!(unrelated.wait().unwrap().code(), Some(0));
     }

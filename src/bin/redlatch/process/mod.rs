@@ -18,12 +18,12 @@ use redlatch::{LockGuard, LossReason, internals::config::redact};
 use rustix::process::Signal;
 use tokio::{
     select,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 
 use self::{
     child::{Child, Scope, StateChange},
-    descendants::Recipients,
+    descendants::{MAX_SIGNAL_DELAY, Recipients},
     signals::{SUSPENDING, Signals, TERMINAL_ACCESS, TERMINATING},
     terminal::Terminal,
 };
@@ -76,7 +76,7 @@ struct Supervisor<'a> {
     needs_terminal: bool,
     /// The last TERM or INT that redlatch received.
     interrupted_by: Option<Signal>,
-    /// Whether any signal was forwarded to the job.
+    /// Whether a signal was forwarded to the job. TTIN and TTOU do not count, because the terminal sends them too.
     was_signalled: bool,
     /// Whether TTIN or TTOU was forwarded since the main process last stopped.
     may_have_suspended: bool,
@@ -214,7 +214,9 @@ impl Supervisor<'_> {
         self.terminal.take_back();
         let mut all_exited = match scope {
             Scope::Group => self.child.wait_for_exit(scope, self.before_expiry(DETACH_TIME)).await,
-            Scope::Descendants => !self.child.any_alive(scope).await,
+            Scope::Descendants => {
+                timeout_at(self.scan_deadline(), self.child.any_alive(scope)).await == Ok(false)
+            }
         };
         if !all_exited {
             self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
@@ -264,6 +266,11 @@ impl Supervisor<'_> {
         latest_kill.map_or(now, |latest_kill| latest_kill.min(now + delay))
     }
 
+    /// When to abandon a scan of `/proc`, so that it cannot delay the job's termination.
+    fn scan_deadline(&self) -> Instant {
+        self.before_expiry(self.guard.remaining()).max(Instant::now() + MAX_SIGNAL_DELAY)
+    }
+
     /// Handles a signal that redlatch received.
     async fn on_signal(&mut self, signal: Signal) {
         match signal {
@@ -281,21 +288,22 @@ impl Supervisor<'_> {
 
     /// Forwards `signal` to the job. Returns `false` if permission was denied.
     async fn forward(&mut self, signal: Signal) -> bool {
-        self.was_signalled = true;
         let is_terminating = TERMINATING.contains(&signal);
         let is_suspending = TERMINAL_ACCESS.contains(&signal);
         self.may_have_suspended |= is_suspending;
+        self.was_signalled |= !is_suspending;
+        let deadline = Some(self.scan_deadline());
         let recipients = match if is_suspending { ForwardTo::Command } else { self.forward_to } {
             ForwardTo::Command => Recipients::Process(self.child.group()),
             ForwardTo::Job if is_terminating => Recipients::Members,
             ForwardTo::Job => Recipients::Group,
         };
         if !is_terminating {
-            return self.child.signal(recipients, &[signal]).await;
+            return self.child.signal(recipients, &[signal], deadline).await;
         }
         self.interrupted_by = Some(signal);
         // A stopped process handles the signal only once it continues.
-        self.child.signal(recipients, &[signal, Signal::CONT]).await
+        self.child.signal(recipients, &[signal, Signal::CONT], deadline).await
     }
 
     /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP) and the effect of a forwarded signal, and lends the

@@ -23,8 +23,8 @@ pub(crate) const FORWARDED: &[Signal] =
 /// of them, because many programs treat it as a request to reload their configuration.
 pub(crate) const TERMINATING: &[Signal] = &[Signal::TERM, Signal::INT];
 
-/// Signals that would suspend redlatch. Any other signal that it does not catch has no effect or ends it, and the
-/// watchdog then kills the job.
+/// Signals that would suspend redlatch, except STOP, which cannot be caught. Any other signal that it does not catch has
+/// no effect or ends it, and the watchdog then kills the job.
 pub(super) const SUSPENDING: &[Signal] = &[Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The suspending signals that some services take as commands, for example to add a worker. They are forwarded to the main

@@ -186,7 +186,7 @@ async fn kill(mut job: Descendants) {
     for _ in 0..MAX_KILL_ROUNDS {
         let count =
             |scan: &Scan| empty_scans = if scan.any_running() { 0 } else { empty_scans + 1 };
-        job.signal(Recipients::Members, &[Signal::KILL], count).await;
+        job.signal(Recipients::Members, &[Signal::KILL], None, count).await;
         if empty_scans == REQUIRED_EMPTY_SCANS {
             return;
         }
