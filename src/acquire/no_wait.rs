@@ -23,12 +23,13 @@ use tokio::time::{Instant, sleep_until};
 use tracing::Instrument;
 
 use super::{
-    any::{AnyOf, AttemptParams, ScanOptions},
+    any::AnyOf,
     attempt::attempt,
     attempt_key_or_group, attempt_span,
     failure::AttemptError,
+    params::{AttemptParams, Fanout},
     record_result,
-    spec::{Fanout, LockSpec},
+    spec::LockSpec,
     turns::RequestedTurns,
 };
 use crate::{
@@ -49,19 +50,12 @@ const MAX_RETRY_TIME: Duration = Duration::from_secs(2);
 /// Takes the lock in `spec`, or any one of the locks in `group`.
 pub(crate) async fn try_acquire(
     engine: &Arc<Engine>,
-    mut spec: LockSpec,
+    spec: &LockSpec,
     group: Option<&AnyOf>,
-    fanout: Fanout,
+    mut params: AttemptParams<'_>,
 ) -> Result<ClaimGuard> {
     let mut metrics = AcquireMetrics::start(spec.label);
-    let mut params = AttemptParams {
-        attempt_number: 1,
-        fanout,
-        deadline: None,
-        queue_guard: None,
-        scan: ScanOptions::default(),
-    };
-    let outcome = attempt_retrying_splits(engine, &mut spec, group, &mut params).await;
+    let outcome = attempt_retrying_splits(engine, spec, group, &mut params).await;
     metrics.failed_attempts = params.attempt_number - u32::from(outcome.is_ok());
     let result = outcome.map_err(|failure| failure.error);
     record_result(&mut metrics, result.as_ref());
@@ -71,14 +65,14 @@ pub(crate) async fn try_acquire(
 /// Makes an attempt, and repeats it after a split vote or a closed connection. Updates `params` for each attempt.
 pub(super) async fn attempt_retrying_splits(
     engine: &Arc<Engine>,
-    spec: &mut LockSpec,
+    spec: &LockSpec,
     group: Option<&AnyOf>,
     params: &mut AttemptParams<'_>,
 ) -> Result<ClaimGuard, AttemptError> {
     let mut retries = SplitRetries::new(engine, params.deadline);
     retries.has_chosen_owner = spec.owner.is_some();
     // The search of a group goes on with a scan, which waits for the nodes anyway.
-    spec.must_identify_split = group.is_none();
+    params.must_identify_split = group.is_none();
     let mut turns = RequestedTurns::new(retries.attempt_started);
     loop {
         let retry = match attempt_key_or_group(engine, spec, group, *params, &mut turns).await {
@@ -86,7 +80,7 @@ pub(super) async fn attempt_retrying_splits(
             Err(failure) => retries.on_failure(failure).map_err(|failure| *failure)?,
         };
         sleep_until(retry.due).await;
-        spec.skipped_nodes = retry.skipped_nodes;
+        params.skipped_nodes = retry.skipped_nodes;
         params.attempt_number += 1;
         params.deadline = retries.deadline;
     }
@@ -97,12 +91,13 @@ pub(super) async fn attempt_retrying_splits(
 /// The whole set is retried. If each key were retried alone, competing sets could each win some of the keys.
 pub(crate) async fn try_acquire_all(
     engine: &Arc<Engine>,
-    mut specs: Vec<LockSpec>,
+    specs: Vec<LockSpec>,
 ) -> Result<Vec<ClaimGuard>> {
     let metrics: Vec<_> = specs.iter().map(|spec| AcquireMetrics::start(spec.label)).collect();
     let mut retries = SplitRetries::new(engine, None);
+    let mut skipped_nodes = NodeSet::default();
     let outcomes = loop {
-        let mut outcomes = attempt_all(engine, &mut specs, &retries).await;
+        let mut outcomes = attempt_all(engine, &specs, &retries, skipped_nodes).await;
         // One holder is enough to fail the set, however the votes for the other keys went.
         let failures = outcomes
             .iter()
@@ -113,7 +108,7 @@ pub(crate) async fn try_acquire_all(
         match retries.on_failure(failure) {
             Ok(retry) => {
                 drop(outcomes);
-                specs.iter_mut().for_each(|spec| spec.skipped_nodes = retry.skipped_nodes);
+                skipped_nodes = retry.skipped_nodes;
                 sleep_until(retry.due).await;
             }
             Err(failure) => {
@@ -132,16 +127,20 @@ pub(crate) async fn try_acquire_all(
 /// Makes one attempt on each lock.
 async fn attempt_all(
     engine: &Arc<Engine>,
-    specs: &mut [LockSpec],
+    specs: &[LockSpec],
     retries: &SplitRetries,
+    skipped_nodes: NodeSet,
 ) -> Vec<Result<ClaimGuard, AttemptError>> {
-    // With one write for each node, a node grants all keys to the same set, and not some to each of two sets.
-    for spec in specs.iter_mut() {
-        (spec.is_buffered, spec.must_identify_split) = (true, true);
-    }
-    let attempt_one = |spec| {
-        let span = attempt_span(spec, retries.retry_count + 1);
-        attempt(engine, spec, Fanout::All, retries.deadline).instrument(span)
+    let attempt_one = |spec| async move {
+        let params = AttemptParams {
+            deadline: retries.deadline,
+            must_identify_split: true,
+            // With one write for each node, a node grants all keys to the same set, and not some to each of two sets.
+            is_buffered: true,
+            skipped_nodes,
+            ..AttemptParams::new(spec, Fanout::All)
+        };
+        attempt(engine, spec, &params).instrument(attempt_span(spec, retries.retry_count + 1)).await
     };
     // All attempts are awaited, so that one failure does not cancel the others.
     let mut attempts = pin!(join_all(specs.iter().map(attempt_one)));

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{failure::AttemptError, spec::LockSpec};
+use super::failure::AttemptError;
 use crate::{
     claim::command::Precedence,
     engine::{Engine, claim_guard::ClaimGuard, turns::TurnGuard},
@@ -76,15 +76,16 @@ impl RequestedTurns {
         wanted
     }
 
-    /// Records the outcome of the attempt that `spec` describes. A success gives up all turns.
+    /// Records the outcome of an attempt on `key`. A success gives up all turns.
     pub(super) fn end_attempt(
         &mut self,
-        spec: &LockSpec,
+        key: &Key,
+        precedence: Precedence,
         outcome: &Result<ClaimGuard, AttemptError>,
     ) {
         // Only an attempt that requests the turn gets it, or deletes it with its grant.
-        let is_request = matches!(spec.precedence, Precedence::Request { .. });
-        match (outcome, self.position(&spec.key).filter(|_| is_request)) {
+        let is_request = matches!(precedence, Precedence::Request { .. });
+        match (outcome, self.position(key).filter(|_| is_request)) {
             (Ok(claim_guard), Some(index)) => {
                 self.entries.remove(index).guard.finish(claim_guard.claim());
             }

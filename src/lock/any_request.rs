@@ -15,7 +15,8 @@ use crate::{
     acquire::{
         any::AnyOf,
         no_wait,
-        spec::{Fanout, LockSpec},
+        params::{AttemptParams, Fanout},
+        spec::LockSpec,
     },
     engine::Engine,
     error::{Error, Result},
@@ -124,9 +125,9 @@ impl LockAnyRequest {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(self) -> Result<LockGuard> {
         let (spec, any) = self.build_spec_and_group()?;
-        let claim_guard = no_wait::try_acquire(&self.engine, spec, Some(&any), Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-        Ok(into_guard(self.options.min_hold, claim_guard))
+        let params = AttemptParams::new(&spec, Fanout::All);
+        let claim_guard = no_wait::try_acquire(&self.engine, &spec, Some(&any), params).await?;
+        Ok(into_guard(self.options.min_hold, claim_guard).await)
     }
 
     /// Takes one of the locks, renews it while `work` runs, and releases it: see

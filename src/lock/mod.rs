@@ -16,18 +16,18 @@ pub(crate) mod setters;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use futures_util::{TryFutureExt, future::lazy};
+use futures_util::{FutureExt, TryFutureExt, future::lazy};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
     acquire::{self, any::AnyOf, policy, spec::LockSpec},
-    claim::{command::Precedence, options::Origin},
+    claim::options::Origin,
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     metrics,
-    types::{key::Key, node_set::NodeSet},
+    types::key::Key,
 };
 
 /// Validates `name` and derives the Redis key names from it, according to the prefix and the fencing mode.
@@ -70,12 +70,6 @@ fn build_spec(
             holder,
             join_existing,
             is_run_once: false,
-            must_identify_split: false,
-            is_buffered: false,
-            records_outage: true,
-            skipped_nodes: NodeSet::default(),
-            // For a single attempt. A reader lets a waiting writer go first even then.
-            precedence: if options.is_shared { Precedence::Yield } else { Precedence::Ignore },
             renewal,
             label,
             caller_span: caller,
@@ -105,19 +99,18 @@ fn wait_for_lock(
 ) -> impl Future<Output = Result<LockGuard>> + Send {
     let Options { wait_timeout, retry, min_hold, .. } = options;
     let limits = policy::Limits { started, wait_timeout, retry };
-    acquire::acquire(engine, spec, any, limits).and_then(move |claim_guard| async move {
-        // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
-        // existing lock, that lock would be released while other guards still share it.
-        if claim_guard.claim().origin == Origin::Acquired {
-            claim_guard.engine().yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-        }
-        Ok(into_guard(min_hold, claim_guard))
-    })
+    acquire::acquire(engine, spec, any, limits)
+        .and_then(move |claim_guard| into_guard(min_hold, claim_guard).map(Ok))
 }
 
 /// Wraps an acquired claim in a guard. `min_hold` is only set now, so that an acquire that fails or is cancelled
 /// earlier leaves no key behind.
-fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
+async fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
+    // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
+    // existing lock, that lock would be released while other guards still share it.
+    if claim_guard.claim().origin == Origin::Acquired {
+        claim_guard.engine().yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
+    }
     claim_guard.claim().update_lease(|lease| lease.min_hold = min_hold);
     LockGuard::new(claim_guard)
 }

@@ -11,8 +11,10 @@ use super::{
 };
 use crate::{
     acquire::{
-        self, no_wait, policy,
-        spec::{Fanout, LockSpec},
+        self, no_wait,
+        params::{AttemptParams, Fanout},
+        policy,
+        spec::LockSpec,
     },
     claim::ClaimState,
     error::{Error, Result},
@@ -142,11 +144,13 @@ impl LockRequest {
         self.options.auto_renew = true;
         self.options.min_hold = Duration::ZERO;
         let started = Instant::now();
-        let spec =
-            LockSpec { is_run_once: true, must_identify_split: true, ..self.take_spec(false)? };
+        let spec = LockSpec { is_run_once: true, ..self.take_spec(false)? };
         let Options { wait_timeout, retry, min_hold, .. } = self.options;
         let acquire_result = match wait_timeout.filter(|wait| !wait.is_zero()) {
-            None => no_wait::try_acquire(&self.engine, spec, None, Fanout::AllWithHealth).await,
+            None => {
+                let params = AttemptParams::new(&spec, Fanout::AllWithHealth);
+                no_wait::try_acquire(&self.engine, &spec, None, params).await
+            }
             wait_timeout => {
                 // With limited retries, all competing clients could give up after a split vote, and none would run the
                 // work.
@@ -156,10 +160,7 @@ impl LockRequest {
             }
         };
         match acquire_result {
-            Ok(claim_guard) => {
-                self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-                Ok(Once::Ran(into_guard(min_hold, claim_guard)))
-            }
+            Ok(claim_guard) => Ok(Once::Ran(into_guard(min_hold, claim_guard).await)),
             Err(error) => outcome_from_error(error),
         }
     }

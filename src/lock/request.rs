@@ -18,7 +18,8 @@ use crate::{
     acquire::{
         attempt::attempt,
         attempt_span, no_wait,
-        spec::{Fanout, LockSpec},
+        params::{AttemptParams, Fanout},
+        spec::LockSpec,
     },
     claim::command::Precedence,
     engine::{Engine, claim_guard::ClaimGuard},
@@ -79,9 +80,12 @@ impl LockRequest {
             return None;
         }
         let spec = build_spec(&self.engine, &self.options, Ok(key), false).ok()?;
-        let spec = LockSpec { precedence: Precedence::Yield, ..spec };
-        let attempt = attempt(&self.engine, &spec, Fanout::All, deadline);
-        attempt.instrument(attempt_span(&spec, 1)).await.ok()
+        let params = AttemptParams {
+            precedence: Precedence::Yield,
+            deadline,
+            ..AttemptParams::new(&spec, Fanout::All)
+        };
+        attempt(&self.engine, &spec, &params).instrument(attempt_span(&spec, 1)).await.ok()
     }
 
     fn acquire_inner(
@@ -217,21 +221,23 @@ impl LockRequest {
     /// # Ok(()) }
     /// ```
     #[doc(alias = "try_lock")]
-    pub async fn try_acquire(mut self) -> Result<LockGuard> {
-        let spec = self.take_spec(false)?;
-        let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-        Ok(into_guard(self.options.min_hold, claim_guard))
+    pub async fn try_acquire(self) -> Result<LockGuard> {
+        self.try_acquire_inner(None).await
     }
 
     /// Like [`try_acquire`](Self::try_acquire), but a reader does not yield to a waiting writer. Only for the CLI, when
     /// that writer is waiting for a reader that cannot end before this one.
     #[doc(hidden)]
-    pub async fn try_acquire_ignoring_turn(mut self) -> Result<LockGuard> {
-        let spec = LockSpec { precedence: Precedence::Ignore, ..self.take_spec(false)? };
-        let claim_guard = no_wait::try_acquire(&self.engine, spec, None, Fanout::All).await?;
-        self.engine.yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-        Ok(into_guard(self.options.min_hold, claim_guard))
+    pub async fn try_acquire_ignoring_turn(self) -> Result<LockGuard> {
+        self.try_acquire_inner(Some(Precedence::Ignore)).await
+    }
+
+    async fn try_acquire_inner(mut self, precedence: Option<Precedence>) -> Result<LockGuard> {
+        let spec = self.take_spec(false)?;
+        let mut params = AttemptParams::new(&spec, Fanout::All);
+        params.precedence = precedence.unwrap_or(params.precedence);
+        let claim_guard = no_wait::try_acquire(&self.engine, &spec, None, params).await?;
+        Ok(into_guard(self.options.min_hold, claim_guard).await)
     }
 
     /// Extends the lock if the [owner token](Self::owner) already holds it. Otherwise acquires the lock, and waits like

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use self::search::SlotSearch;
 use super::{
     failure::{AttemptError, Hints},
+    params::AttemptParams,
     policy::Limits,
-    spec::{Fanout, LockSpec},
+    spec::LockSpec,
     turns::RequestedTurns,
 };
 use crate::{
@@ -35,19 +36,6 @@ const TTL_READ_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 
-/// The parameters of one attempt on a group. They apply to every lock that the search tries.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AttemptParams<'a> {
-    /// The number of this attempt within the request, starting at 1. It is recorded in the tracing span.
-    pub(crate) attempt_number: u32,
-    pub(crate) fanout: Fanout,
-    /// When to stop waiting for replies.
-    pub(crate) deadline: Option<Instant>,
-    /// The caller's entry in the wait queue, if it is queued.
-    pub(crate) queue_guard: Option<&'a QueueGuard>,
-    pub(crate) scan: ScanOptions,
-}
-
 /// What a search may leave unread. By default it reads everything.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ScanOptions {
@@ -64,11 +52,6 @@ impl AnyOf {
 
     pub(super) fn keys(&self) -> &[Arc<Key>] {
         &self.0
-    }
-
-    /// The key of this group that `error` refers to.
-    pub(super) fn key_for_error(&self, error: &Error) -> Option<&Arc<Key>> {
-        self.0.iter().find(|key| error.key() == Some(&*key.name))
     }
 
     /// When a request with these `limits` begins to read the TTLs of the held locks, or `None` if it does so at once.

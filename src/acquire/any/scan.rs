@@ -5,9 +5,8 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::AttemptParams;
 use crate::{
-    acquire::spec::Fanout,
+    acquire::params::{AttemptParams, Fanout},
     claim::tally::RoundSummary,
     engine::{Engine, outage::QuorumHealth},
     node::read::Peek,

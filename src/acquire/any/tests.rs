@@ -7,8 +7,15 @@ use super::{
     *,
 };
 use crate::{
-    LockGuard, LockManager, Node, acquire::tests::spec, claim::tally::RoundSummary,
-    engine::queue::slots::Slot, error::NodeError, types::key::FencingConfig,
+    LockGuard, LockManager, Node,
+    acquire::{
+        params::Fanout,
+        tests::{params, spec},
+    },
+    claim::tally::RoundSummary,
+    engine::queue::slots::Slot,
+    error::NodeError,
+    types::key::FencingConfig,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,16 +25,6 @@ pub(super) fn keys(engine: &Engine, names: &[&str]) -> Vec<Arc<Key>> {
         Arc::new(engine.build_key((*name).to_owned(), FencingConfig::default()).unwrap())
     };
     names.iter().map(key).collect()
-}
-
-pub(super) fn params(fanout: Fanout) -> AttemptParams<'static> {
-    AttemptParams {
-        attempt_number: 1,
-        fanout,
-        deadline: None,
-        queue_guard: None,
-        scan: ScanOptions::default(),
-    }
 }
 
 #[tokio::test]

@@ -28,7 +28,8 @@ async fn probe_refusal_ends_attempt_unless_first_node_is_slow() {
     for once in [false, true] {
         let fixture = Fixture::new(3);
         let spec = LockSpec { is_run_once: once, ..spec(&fixture.key) };
-        let wins = async || attempt(&fixture.engine, &spec, Fanout::ProbeFirst, None).await.is_ok();
+        let params = AttemptParams::new(&spec, Fanout::ProbeFirst);
+        let wins = async || attempt(&fixture.engine, &spec, &params).await.is_ok();
         assert!(wins().await);
         let first = fixture.engine.quorum.probe_order(&fixture.key)[0];
         let _leftover = fixture.other_manager(&[first]).lock("k").await.unwrap();
@@ -46,7 +47,7 @@ async fn only_health_fanout_waits_for_majority_after_half_refused() {
     fixture.faults[2..].iter().for_each(|node| node.delay(100 * MILLI));
     let spec = LockSpec { join_existing: true, ..spec(&fixture.key) };
     for (fanout, millis) in [(Fanout::All, 0), (Fanout::AllWithHealth, 100)] {
-        let (outcome, elapsed) = timed(attempt(&fixture.engine, &spec, fanout, None)).await;
+        let (outcome, elapsed) = timed(attempt(&fixture.engine, &spec, &params(fanout))).await;
         assert_eq!(elapsed, millis);
         assert!(!outcome.unwrap_err().hints.retry_soon, "another owner's lock cannot be joined");
     }
@@ -59,10 +60,13 @@ async fn lost_attempt_waits_for_stragglers_and_names_them_only_after_deadline() 
         fixture.faults[..2].iter().for_each(Faults::down);
         fixture.faults[2].delay(delay * MILLI);
         let deadline = Some(Instant::now() + timeout_ms * MILLI);
-        let failure =
-            attempt(&fixture.engine, &spec(&fixture.key), Fanout::AllWithHealth, deadline)
-                .await
-                .unwrap_err();
+        let failure = attempt(
+            &fixture.engine,
+            &spec(&fixture.key),
+            &AttemptParams { deadline, ..params(Fanout::AllWithHealth) },
+        )
+        .await
+        .unwrap_err();
         let (nodes, not_waited_for) = failed_nodes(&failure);
         assert_eq!((nodes.len(), not_waited_for), (failed, unheard), "{delay} ms of {timeout_ms}");
     }
@@ -79,7 +83,7 @@ async fn attempt_may_take_tenth_of_fencing_retention() {
             .unwrap();
         fixture.faults[0].delay(delay * MILLI);
         let outcome =
-            attempt(&fixture.engine, &spec(&key.into()), Fanout::AllWithHealth, None).await;
+            attempt(&fixture.engine, &spec(&key.into()), &params(Fanout::AllWithHealth)).await;
         assert_eq!(outcome.is_ok(), wins);
     }
 }

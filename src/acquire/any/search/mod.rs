@@ -20,10 +20,11 @@ use tracing::Instrument;
 use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
     acquire::{
-        any::{AttemptParams, Failures},
+        any::Failures,
         attempt::attempt,
         attempt_span,
         failure::AttemptError,
+        params::AttemptParams,
         spec::LockSpec,
         turns::{MAX_TURNS, RequestedTurns},
     },
@@ -203,7 +204,7 @@ impl<'a> SlotSearch<'a> {
     /// The next held lock on which to request the turn. Those that changed hands most recently come first, because
     /// they are the most likely to do so again.
     fn next_turn_to_request(&self) -> Option<usize> {
-        if !matches!(self.spec.precedence, Precedence::Request { .. }) {
+        if !matches!(self.params.precedence, Precedence::Request { .. }) {
             return None;
         }
         let now = Instant::now();
@@ -238,12 +239,12 @@ impl<'a> SlotSearch<'a> {
     /// still be acquired. Returns `Err` for a failure that would affect every lock.
     async fn try_slot(&mut self, index: usize) -> Result<Option<ClaimGuard>, AttemptError> {
         let key = self.keys[index].clone();
-        let precedence = self.turns.begin_attempt(self.engine, &key, self.spec.precedence);
-        let spec = LockSpec { key, precedence, ..self.spec.clone() };
-        let span = attempt_span(&spec, self.params.attempt_number);
-        let AttemptParams { fanout, deadline, .. } = self.params;
-        let outcome = attempt(self.engine, &spec, fanout, deadline).instrument(span).await;
-        self.turns.end_attempt(&spec, &outcome);
+        let precedence = self.turns.begin_attempt(self.engine, &key, self.params.precedence);
+        let spec = LockSpec { key, ..self.spec.clone() };
+        let params = AttemptParams { precedence, ..self.params };
+        let span = attempt_span(&spec, params.attempt_number);
+        let outcome = attempt(self.engine, &spec, &params).instrument(span).await;
+        self.turns.end_attempt(&spec.key, precedence, &outcome);
         let failure = match outcome {
             Ok(claim_guard) => {
                 self.slots.set(index, Slot::Taken { value: None, expires_at: None });

@@ -3,9 +3,9 @@
 use super::*;
 use crate::{
     acquire::{
-        any::tests::{keys, params},
-        spec::Fanout::AllWithHealth,
-        tests::spec,
+        any::tests::keys,
+        params::Fanout::AllWithHealth,
+        tests::{params, spec},
     },
     engine::tests::Fixture,
 };
