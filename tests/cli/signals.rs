@@ -61,6 +61,9 @@ async fn no_catchable_signal_leaves_job_running_without_renewal() {
     use crate::descendants::{STEP, alive};
 
     let servers = [Server::start()];
+    let client = redis::Client::open(servers[0].url()).unwrap();
+    let config =
+        redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let check = async |(task, number): (&str, i32)| {
         let (workdir, key) = (WorkDir::new(), format!("{task}-{number}"));
         std::fs::write(workdir.path("step"), STEP).unwrap();
@@ -71,9 +74,13 @@ async fn no_catchable_signal_leaves_job_running_without_renewal() {
         let mut kill = tokio::process::Command::new("sh");
         kill.args(["-c", &format!("kill -{number} {}", running.pid())]);
         assert!(kill.status().await.unwrap().success());
-        servers[0].command(&["PERSIST", &key]);
+        // The exits of so many children would interrupt a blocking query.
+        let mut connection =
+            client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
+        redis::cmd("PERSIST").arg(&key).exec_async(&mut connection).await.unwrap();
         eventually(&format!("{key}: the lock is renewed, or the job has ended"), async || {
-            servers[0].pttl(&key).is_some() || alive(&workdir, "job") == 0
+            let ttl: i64 = redis::cmd("PTTL").arg(&key).query_async(&mut connection).await.unwrap();
+            ttl >= 0 || alive(&workdir, "job") == 0
         })
         .await;
     };
