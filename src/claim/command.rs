@@ -112,7 +112,7 @@ pub(crate) enum Notice {
     /// A lock was released. `release_id` is its fencing token or, for a reader or an unfenced lock, a hash.
     Released { release_id: u64 },
     /// What waiters know about the key may be out of date: it expires earlier than it did, a turn was given up, or a
-    /// notice may have been missed. Unlike `Released`, this does not use up a retry of a limited policy.
+    /// notice may have been missed.
     Recheck,
 }
 

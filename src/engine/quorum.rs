@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     future::{Future, pending},
-    sync::{Arc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -45,19 +45,17 @@ impl Quorum {
         queues: &Arc<Queues>,
         on_progress: OnProgress,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|weak: &Weak<Self>| {
-            let on_notice = notice_handler(weak.clone(), queues.clone());
-            let wait_queues = queues.clone();
-            let on_reconnected = Arc::new(move || wait_queues.on_reconnected());
-            let callbacks = Callbacks { on_notice, on_reconnect: on_reconnected, on_progress };
-            let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
-            let duplicates = Arc::new(DuplicateDetector::new(names));
-            let make_client = |(index, node): (usize, &Node)| {
-                node.new_client(index, &duplicates, settings, callbacks.clone())
-            };
-            let clients = nodes.iter().enumerate().map(make_client).collect();
-            Self { clients, nodes: nodes.into(), node_timeout: settings.node_timeout }
-        })
+        let on_notice = notice_handler(queues.clone());
+        let wait_queues = queues.clone();
+        let on_reconnected = Arc::new(move || wait_queues.on_reconnected());
+        let callbacks = Callbacks { on_notice, on_reconnect: on_reconnected, on_progress };
+        let names = nodes.iter().map(|node| (node.name(), node.is_in_memory()));
+        let duplicates = Arc::new(DuplicateDetector::new(names));
+        let make_client = |(index, node): (usize, &Node)| {
+            node.new_client(index, &duplicates, settings, callbacks.clone())
+        };
+        let clients = nodes.iter().enumerate().map(make_client).collect();
+        Arc::new(Self { clients, nodes: nodes.into(), node_timeout: settings.node_timeout })
     }
 
     pub(crate) const fn node_count(&self) -> usize {
@@ -211,15 +209,9 @@ impl Subscriptions {
 }
 
 /// Returns the callback that forwards release notices to the wait queues.
-fn notice_handler(quorum: Weak<Quorum>, queues: Arc<Queues>) -> OnNotice {
-    Arc::new(move |node, key, notice| match notice {
+fn notice_handler(queues: Arc<Queues>) -> OnNotice {
+    Arc::new(move |key, notice| match notice {
         Notice::Recheck => queues.resync(&key.name),
-        Notice::Released { release_id } => {
-            queues.on_released(&key.name, release_id, || {
-                quorum
-                    .upgrade()
-                    .is_some_and(|quorum| quorum.probe_order(key).first() == Some(&node))
-            });
-        }
+        Notice::Released { release_id } => queues.on_released(&key.name, release_id),
     })
 }

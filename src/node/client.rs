@@ -97,7 +97,6 @@ impl Node {
                     self.notice_connector.as_ref().or(own_connector).map(|connector| {
                         Subscriber::new(
                             name(),
-                            index,
                             connector.clone(),
                             database,
                             settings,

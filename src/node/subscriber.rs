@@ -45,8 +45,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive prune intervals without listeners.
 const MAX_IDLE_TICKS: u32 = 2;
 
-/// Callback for notices, which also receives the node's index. It is called with no mutex held and must not block.
-pub(crate) type OnNotice = Arc<dyn Fn(usize, &Key, Notice) + Send + Sync>;
+/// Callback for notices. It is called with no mutex held and must not block.
+pub(crate) type OnNotice = Arc<dyn Fn(&Key, Notice) + Send + Sync>;
 
 /// The subscriber for one Redis node.
 #[derive(Debug)]
@@ -58,7 +58,6 @@ pub(super) struct Subscriber {
 
 struct SharedSubscriber {
     name: Arc<str>,
-    index: usize,
     connector: Connector,
     /// The database of the locks. Pub/sub ignores databases, so notices from other databases must be filtered out.
     database: Arc<Database>,
@@ -117,7 +116,6 @@ enum SubscriptionState {
 impl Subscriber {
     pub(super) fn new(
         name: Arc<str>,
-        index: usize,
         connector: Connector,
         database: Arc<Database>,
         settings: &Settings,
@@ -128,7 +126,6 @@ impl Subscriber {
         let closed = Notify::new();
         let shared = Arc::new(SharedSubscriber {
             name,
-            index,
             connector,
             database,
             node_timeout: settings.node_timeout,
@@ -301,7 +298,7 @@ impl SharedSubscriber {
             // Any other message may still mean that the lock is free.
             None => Notice::Recheck,
         };
-        (self.on_notice)(self.index, &key, notice);
+        (self.on_notice)(&key, notice);
     }
 
     /// Keeps the subscriptions in sync with the listeners, until there have been no listeners for a while.
@@ -362,7 +359,7 @@ impl SharedSubscriber {
         }
         // Notify only after the last batch. Otherwise a caller that waits for any one of many keys would be woken, and
         // would poll, once per key.
-        keys_to_notify.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Recheck));
+        keys_to_notify.iter().for_each(|key| (self.on_notice)(key, Notice::Recheck));
         Ok(())
     }
 
@@ -435,7 +432,7 @@ impl SharedSubscriber {
     /// will continue.
     fn notify_unsubscribed(&self, task_running: bool) {
         let keys = self.reset_subscriptions(task_running);
-        keys.iter().for_each(|key| (self.on_notice)(self.index, key, Notice::Recheck));
+        keys.iter().for_each(|key| (self.on_notice)(key, Notice::Recheck));
     }
 
     /// Marks all channels as unsubscribed. Returns the keys that had listeners and a confirmed subscription.

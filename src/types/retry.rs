@@ -9,7 +9,7 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// The delays between the attempts of an [`acquire`](crate::LockRequest::acquire), and the maximum number of retries.
 ///
 /// Without [`max_retries`](Self::max_retries), the number of attempts has no limit. A delay of zero still waits for
-/// 1 ms. Retry number `n` is the `n`-th attempt after the first.
+/// 1 ms.
 ///
 /// ```
 /// use std::time::Duration;
@@ -25,22 +25,14 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 ///
 /// # When the delays apply
 ///
-/// Without a limit on retries, a waiter follows these delays only as a fallback: when it receives no release notices,
-/// or when the lock belongs to another library, which publishes none. Otherwise it sleeps until the lock is released or
-/// expires, and polls about every 2 seconds in case a notice was lost. It uses its own back-off during an outage, and
-/// while it competes with other processes for a lock that has just become free.
+/// A waiter follows these delays only as a fallback: when it receives no release notices, or when the lock belongs to
+/// another library, which publishes none. Otherwise it sleeps until the lock is released or expires, and polls about
+/// every 2 seconds in case a notice was lost. It uses its own back-off during an outage, and while it competes with
+/// other processes for a lock that has just become free.
 ///
-/// With `max_retries`, the waiter follows these delays, also during an outage. A delay ends early in these cases:
-///
-/// - The lock is released, or the holder's TTL ends. A holder that keeps renewing a short TTL therefore makes the
-///   waiter use up its retries sooner than the delays suggest.
-/// - For a reader: an earlier reader of the same manager gets the lock.
-/// - A node reconnects during an outage.
-/// - The [outage timeout](crate::LockManagerBuilder::outage_patience) would end the request during the delay. The retry
-///   is then made shortly before that.
-///
-/// A waiter that receives release notices keeps its place in [the order](crate::guide::using#fairness) during a delay,
-/// with an attempt after 100 ms, a few after a lost race, and one about every 2 seconds. These attempts are not retries.
+/// With `max_retries`, the waiter does the same, and also makes an attempt at the end of each delay. Only those attempts
+/// count as retries. So on a lock that stays busy, the request lasts for the sum of its delays, plus the time of its
+/// attempts. The [outage timeout](crate::LockManagerBuilder::outage_patience) and a wait timeout can end it earlier.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,

@@ -91,7 +91,7 @@ struct Failures {
     /// The first failure on a free lock for which an older waiter has the turn. That waiter may be dead, so the request
     /// must try again when the turn ends.
     yield_failure: Option<AttemptError>,
-    /// Whether any failure suggests a retry soon, or has a foreign holder. The other hints are not merged.
+    /// Whether any failure suggests a retry soon, or lacks a notice. The other hints are not merged.
     hints: Hints,
     /// Whether a lock may be free although the search did not get it, because other attempts blocked it.
     is_split: bool,
@@ -110,7 +110,7 @@ impl Failures {
     fn add(&mut self, mut failure: AttemptError) {
         self.hints.retry_soon |= failure.hints.retry_soon;
         self.is_split |= failure.is_split;
-        self.hints.has_foreign_holder |= failure.hints.has_foreign_holder;
+        self.hints.lacks_notice |= failure.hints.lacks_notice;
         if failure.error.is_contended() {
             match std::mem::replace(&mut failure.health, QuorumHealth::Unknown) {
                 QuorumHealth::Available => self.health = Some(QuorumHealth::Available),

@@ -95,11 +95,11 @@ async fn limited_policy_with_long_delay_survives_timeout_of_other_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limited_policy_with_long_delay_retries_once_and_gives_up_at_outage_deadline() {
+async fn limited_policy_with_long_delay_gives_up_at_outage_deadline() {
     let fixture = Fixture::new(1);
     fixture.faults[0].down();
     let mut acquire = acquire(&fixture.manager, Limits { retry: slow_retry(), ..limits(None) });
     assert!(matches!(acquire.run().await, Err(Error::Unavailable { .. })));
-    assert_eq!(acquire.policy.failed_attempts, 2);
+    assert_eq!(acquire.policy.failed_attempts, 1);
     assert_eq!(acquire.policy.limits.started.elapsed(), DEFAULT_OUTAGE_TIMEOUT);
 }

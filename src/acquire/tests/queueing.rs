@@ -87,12 +87,7 @@ async fn reconnect_during_attempt_does_not_end_next_sleep() {
     fixture.engine.queues.on_reconnected();
     let next_sleep = Sleep { until: Instant::now() + SECOND, kind: SleepKind::Outage };
     acquire(&fixture.manager, limits(None))
-        .sleep(
-            &queue_guard,
-            queue_guard.initial_counts,
-            next_sleep,
-            &mut RequestedTurns::new(Instant::now()),
-        )
+        .sleep(&queue_guard, queue_guard.initial_counts, next_sleep)
         .await
         .unwrap();
     assert_eq!(Instant::now(), next_sleep.until);
@@ -106,4 +101,39 @@ async fn becoming_head_at_deadline_is_too_late() {
         assert_eq!(acquire.wait_for_event(&fixture.enqueue(), Event::Head, None).await, is_in_time);
         advance(SECOND).await;
     }
+}
+
+/// The first notice comes from the only node that the release has reached, so the holder still has a majority.
+#[tokio::test(start_paused = true)]
+async fn later_notice_of_same_release_wakes_head_again() {
+    let fixture = Fixture::new(3);
+    let _held = fixture.other_manager(&[0, 1, 2]).lock("k").await.unwrap();
+    let mut waiter = acquire_without_turns(&fixture.manager);
+    let (outcome, noticed_at) = tokio::join!(waiter.run(), async {
+        sleep(SECOND / 2).await;
+        fixture.engine.queues.on_released("k", 7);
+        sleep(SECOND / 2).await;
+        fixture.faults.iter().for_each(|node| node.lose("k"));
+        fixture.engine.queues.on_released("k", 7);
+        Instant::now()
+    });
+    assert!(outcome.is_ok());
+    assert_eq!(noticed_at.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_waiter_gets_released_lock_in_one_round_trip() {
+    let fixture = Fixture::new(3);
+    let _held = fixture.other_manager(&[0, 1, 2]).lock("k").await.unwrap();
+    let mut waiter = acquire_without_turns(&fixture.manager);
+    let round_trip = SECOND / 100;
+    let (outcome, released_at) = tokio::join!(waiter.run(), async {
+        sleep(SECOND / 2).await;
+        fixture.faults.iter().for_each(|node| node.lose("k"));
+        fixture.faults.iter().for_each(|node| node.delay(round_trip));
+        fixture.engine.queues.on_released("k", 7);
+        Instant::now()
+    });
+    assert!(outcome.is_ok());
+    assert_eq!(released_at.elapsed(), round_trip);
 }

@@ -74,7 +74,7 @@ impl LeaderWatch {
     }
 
     fn apply_release(&mut self, term: u64) -> Vec<u64> {
-        self.election.engine.queues.on_released("e", term, || true);
+        self.election.engine.queues.on_released("e", term);
         assert!(self.drain_releases());
         self.drain_changes()
     }

@@ -142,7 +142,7 @@ mod tests {
     fn release_notifies_observers_of_key_and_close_notifies_all() {
         let queues = Arc::<Queues>::default();
         let [one, other] = ["a", "b"].map(|key| queues.observe(key.into()));
-        queues.on_released("a", 7, || false);
+        queues.on_released("a", 7);
         assert_eq!((one.take().release_ids, other.take().is_notified), (vec![7], false));
         queues.close();
         assert!(one.take().is_notified && other.take().is_notified);

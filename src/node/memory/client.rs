@@ -119,7 +119,7 @@ impl MemoryClient {
     }
 
     pub(crate) fn subscribe(&self, key: &Arc<Key>) -> MemorySubscription {
-        self.store.subscribe(self.index, key, &self.on_notice)
+        self.store.subscribe(key, &self.on_notice)
     }
 
     /// Calls `on_reconnect` each time the node recovers from a fault, for as long as this future is polled.

@@ -49,7 +49,6 @@ struct Contents {
 /// A subscriber to the releases of a key.
 #[derive(Clone)]
 struct Listener {
-    node_index: usize,
     key: Arc<Key>,
     on_notice: OnNotice,
 }
@@ -63,19 +62,14 @@ impl Store {
 
     /// Calls `on_notice` for each release of `key` until the returned value is dropped. `on_notice` is first called
     /// with [`Notice::Recheck`], because a release may have happened just before the subscription.
-    fn subscribe(
-        self: &Arc<Self>,
-        node_index: usize,
-        key: &Arc<Key>,
-        on_notice: &OnNotice,
-    ) -> MemorySubscription {
-        let listener = Listener { node_index, key: key.clone(), on_notice: on_notice.clone() };
+    fn subscribe(self: &Arc<Self>, key: &Arc<Key>, on_notice: &OnNotice) -> MemorySubscription {
+        let listener = Listener { key: key.clone(), on_notice: on_notice.clone() };
         let mut contents = lock(&self.contents);
         contents.last_listener_id += 1;
         let id = (key.channel().to_owned(), contents.last_listener_id);
         contents.listeners.insert(id.clone(), listener);
         drop(contents);
-        on_notice(node_index, key, Notice::Recheck);
+        on_notice(key, Notice::Recheck);
         MemorySubscription { store: self.clone(), id }
     }
 
@@ -86,8 +80,8 @@ impl Store {
             .range(range)
             .map(|(_, listener)| listener.clone())
             .collect();
-        for Listener { node_index, key, on_notice } in listeners {
-            on_notice(node_index, &key, notice);
+        for Listener { key, on_notice } in listeners {
+            on_notice(&key, notice);
         }
     }
 

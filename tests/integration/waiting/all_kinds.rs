@@ -270,3 +270,13 @@ async fn waiter_with_long_delay_gets_free_lock_when_turn_of_dead_waiter_ends_in_
             .unwrap(),
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn releases_use_up_no_retries_in_memory() {
+    let fixture = Fixture::in_memory(3);
+    let busy = fixture.manager().lock_any(["k"]);
+    let _workers = start_looping_workers(1, millis(5), || busy.clone());
+    sleep(millis(2)).await;
+    let retry = Retry::jittered(millis(200), Duration::ZERO).max_retries(3);
+    drop(fixture.manager().lock("k").retry(retry).await.unwrap());
+}

@@ -322,7 +322,7 @@ impl<'a> SlotSearch<'a> {
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
                         // A scan cannot distinguish a chosen owner token from the value of another library.
-                        self.failures.hints.has_foreign_holder |= !value.is_own_format();
+                        self.failures.hints.lacks_notice |= !value.is_own_format();
                         if !self.slots.record_value(
                             index,
                             value,
