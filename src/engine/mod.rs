@@ -3,6 +3,7 @@
 pub(crate) mod claim_guard;
 mod events;
 pub(crate) mod extend;
+pub(crate) mod group_keys;
 mod heal;
 pub(crate) mod outage;
 pub(crate) mod queue;
@@ -20,7 +21,10 @@ use std::{
 use futures_util::future::join;
 use tokio::runtime::Handle;
 
-use self::{queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes, turns::Turns};
+use self::{
+    group_keys::GroupKeys, queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes,
+    turns::Turns,
+};
 use crate::{
     claim::{Claim, Progress, options::RenewalConfig},
     error::{Error, LossReason, Result},
@@ -44,6 +48,7 @@ pub(crate) struct Engine {
     pub(crate) queues: Arc<Queues>,
     /// The turns that those requests may have on the nodes.
     pub(crate) turns: Arc<Turns>,
+    pub(crate) group_keys: GroupKeys,
     /// The handle to the background task, and the runtimes that the task can move to.
     runtimes: Mutex<Runtimes>,
 }
@@ -66,7 +71,15 @@ impl Engine {
         });
         let quorum = registry.quorum().clone();
         let turns = Arc::new(Turns::new(quorum.clone()));
-        Self { settings, quorum, registry, queues, turns, runtimes: Mutex::default() }
+        Self {
+            settings,
+            quorum,
+            registry,
+            queues,
+            turns,
+            group_keys: GroupKeys::default(),
+            runtimes: Mutex::default(),
+        }
     }
 
     /// Builds the Redis key names of a lock. If any node is a Redis Cluster, fails unless the lock's key and its

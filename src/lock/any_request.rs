@@ -1,7 +1,7 @@
 //! [`LockAnyRequest`]: the request for any one of several locks. Semaphores are built on it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt,
     future::{Future, IntoFuture},
     pin::Pin,
@@ -11,6 +11,8 @@ use std::{
 use tokio::time::Instant;
 
 use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
+#[cfg(doc)]
+use crate::Error;
 use crate::{
     acquire::{
         any::AnyOf,
@@ -18,15 +20,13 @@ use crate::{
         params::{AttemptParams, Fanout},
         spec::LockSpec,
     },
-    engine::Engine,
-    error::{Error, Result},
+    engine::{Engine, group_keys::GroupNames},
+    error::Result,
     inspect::{LockStatus, list},
     lock::{guard::LockGuard, options::Options, setters::setters},
     metrics,
     types::key::Key,
 };
-
-const MAX_PERMITS: usize = 1024;
 
 /// A request for any one of several locks. Created by [`LockManager::lock_any`](crate::LockManager::lock_any) or
 /// [`LockManager::semaphore`](crate::LockManager::semaphore), finished by [`acquire`](Self::acquire),
@@ -49,17 +49,12 @@ const MAX_PERMITS: usize = 1024;
 #[must_use = "a request does nothing unless awaited"]
 pub struct LockAnyRequest {
     pub(super) engine: Arc<Engine>,
-    /// The key names, or the message of a configuration error that is returned when the request is used.
-    names: Result<BTreeSet<String>, String>,
+    names: GroupNames,
     pub(super) options: Options,
 }
 
 impl LockAnyRequest {
-    pub(crate) const fn new(
-        engine: Arc<Engine>,
-        names: Result<BTreeSet<String>, String>,
-        options: Options,
-    ) -> Self {
+    pub(crate) const fn new(engine: Arc<Engine>, names: GroupNames, options: Options) -> Self {
         Self { engine, names, options }
     }
 
@@ -109,7 +104,8 @@ impl LockAnyRequest {
     /// # Errors
     ///
     /// As [`LockRequest::try_acquire`](crate::LockRequest::try_acquire). [`Error::AlreadyHeld`] names the lock that
-    /// expires first. Also [`Error::Config`] if the list of keys is empty.
+    /// expires first. In a group of more than 16 keys, that is the first of a sample of 16, so a lock may be free before
+    /// its `retry_after`. Also [`Error::Config`] if the list of keys is empty.
     ///
     /// # Examples
     ///
@@ -198,12 +194,11 @@ impl LockAnyRequest {
     }
 
     /// Validates the key names and builds their keys. The result is never empty.
-    fn build_keys(&self) -> Result<Vec<Arc<Key>>> {
-        let names = self.names.as_ref().map_err(|message| Error::config(message.clone()))?;
-        if names.is_empty() {
-            return Err(Error::config("`lock_any` needs at least one key"));
-        }
-        names.iter().map(|name| build_key(&self.engine, &self.options, name.clone())).collect()
+    fn build_keys(&self) -> Result<Arc<[Arc<Key>]>> {
+        let Self { engine, names, options } = self;
+        engine
+            .group_keys
+            .get_or_build(names, options.unfenced, |name| build_key(engine, options, name))
     }
 }
 
@@ -223,12 +218,4 @@ impl fmt::Debug for LockAnyRequest {
             .field("options", &self.options)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the key names of a semaphore's locks, one per permit, or an error message if `permits` is out of range.
-pub(crate) fn permit_key_names(name: &str, permits: usize) -> Result<BTreeSet<String>, String> {
-    if (1..=MAX_PERMITS).contains(&permits) {
-        return Ok((0..permits).map(|index| format!("{name}#{index}")).collect());
-    }
-    Err(format!("a semaphore must have 1 to {MAX_PERMITS} permits, not {permits}"))
 }

@@ -3,24 +3,17 @@
 pub(crate) mod builder;
 mod from_env;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use self::builder::LockManagerBuilder;
 use crate::{
     acquire::adopt,
     election::Election,
-    engine::{Engine, queue::QueueId},
+    engine::{Engine, group_keys::GroupNames, queue::QueueId},
     error::{Error, Result},
     inspect::{self, LockStatus, NodeHealth, list, remove},
     lock::{
-        any_request::{LockAnyRequest, permit_key_names},
-        guard::LockGuard,
-        options::Options,
-        request::LockRequest,
+        any_request::LockAnyRequest, guard::LockGuard, options::Options, request::LockRequest,
         set_request::LockSetRequest,
     },
     node::{Node, into_node::IntoNode, prefix_errors_with_position},
@@ -171,7 +164,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub fn lock_any<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockAnyRequest {
-        self.any_request(Ok(keys.into_iter().map(Into::into).collect()))
+        self.any_request(GroupNames::Listed(Arc::new(keys.into_iter().map(Into::into).collect())))
     }
 
     /// Starts a request for one of `permits` permits (1 to 1024): any one of the locks `name#0` to
@@ -181,6 +174,10 @@ impl LockManager {
     /// All users of the semaphore must pass the same number: a user that passes a larger number gets extra permits that
     /// the others never use. A semaphore limits concurrency, not rate. To limit the rate too, use
     /// [`min_hold`](LockAnyRequest::min_hold), which keeps a permit taken for a while after a short use.
+    ///
+    /// Of one manager's waiters, only the first waits in line with those of other managers. If many permits are busy, a
+    /// burst of requests from one manager is therefore served more slowly than one from several: with 32 permits, the last
+    /// of 16 can wait about four times as long.
     ///
     /// Each permit has its own sequence of fencing tokens, so the protected resource must only compare tokens of the
     /// same permit. Nothing is checked or sent until you await one of the request's methods.
@@ -197,10 +194,10 @@ impl LockManager {
     /// ```
     #[doc(alias("permit", "rate_limit", "concurrency"))]
     pub fn semaphore(&self, name: impl Into<String>, permits: usize) -> LockAnyRequest {
-        self.any_request(permit_key_names(&name.into(), permits))
+        self.any_request(GroupNames::Permits { name: name.into(), permits })
     }
 
-    fn any_request(&self, names: Result<BTreeSet<String>, String>) -> LockAnyRequest {
+    fn any_request(&self, names: GroupNames) -> LockAnyRequest {
         LockAnyRequest::new(self.engine.clone(), names, Options::new(&self.engine.settings))
     }
 

@@ -95,13 +95,7 @@ impl Node {
                 let own_connector = Some(connector).filter(|connector| connector.supports_pubsub());
                 let subscriber =
                     self.notice_connector.as_ref().or(own_connector).map(|connector| {
-                        Subscriber::new(
-                            name(),
-                            connector.clone(),
-                            database,
-                            settings,
-                            on_notice,
-                        )
+                        Subscriber::new(name(), connector.clone(), database, settings, on_notice)
                     });
                 Backend::Redis(connection, subscriber)
             }

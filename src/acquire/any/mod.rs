@@ -28,7 +28,8 @@ use crate::{
     types::key::Key,
 };
 
-/// In a larger group, a waiter reads the TTLs of the held locks only after [`TTL_READ_DELAY`].
+/// In a larger group, a waiter reads the TTLs of the held locks only after [`TTL_READ_DELAY`], and a request that does
+/// not wait reads only this many.
 const MAX_KEYS_FOR_EARLY_TTL_READ: usize = 16;
 const TTL_READ_DELAY: Duration = Duration::from_millis(500);
 
@@ -36,18 +37,24 @@ const TTL_READ_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct AnyOf(Arc<[Arc<Key>]>);
 
-/// What a search may leave unread. By default it reads everything.
-#[derive(Clone, Copy, Debug, Default)]
+/// What a search may leave unread. The default is for a request that does not wait.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanOptions {
     /// Whether the caller receives no release notices, and so polls at short intervals while it has a turn.
     pub(super) is_polling: bool,
-    /// Whether to skip the TTLs of the held locks; see [`AnyOf::ttl_read_due`].
-    pub(super) skips_ttls: bool,
+    /// For how many of the held locks to read the TTL; see [`AnyOf::ttl_read_due`].
+    pub(super) max_ttl_reads: usize,
+}
+
+impl Default for ScanOptions {
+    fn default() -> Self {
+        Self { is_polling: false, max_ttl_reads: MAX_KEYS_FOR_EARLY_TTL_READ }
+    }
 }
 
 impl AnyOf {
-    pub(crate) fn new(sorted_keys: Vec<Arc<Key>>) -> Self {
-        Self(sorted_keys.into())
+    pub(crate) const fn new(sorted_keys: Arc<[Arc<Key>]>) -> Self {
+        Self(sorted_keys)
     }
 
     pub(super) fn keys(&self) -> &[Arc<Key>] {
@@ -57,7 +64,7 @@ impl AnyOf {
     /// When a request with these `limits` begins to read the TTLs of the held locks, or `None` if it does so at once.
     ///
     /// That takes one command for each lock, and is only needed to wake up when one expires. Most waits end earlier, with
-    /// a release. A request that may fail soon reads them anyway, because its error names the lock that expires first.
+    /// a release. A request that may fail soon reads them anyway, or it could miss an expiry.
     pub(super) fn ttl_read_due(&self, limits: &Limits) -> Option<Instant> {
         let may_fail_soon = limits.retry.is_limited()
             || limits.wait_timeout.is_some_and(|timeout| timeout < 2 * TTL_READ_DELAY);

@@ -280,3 +280,15 @@ async fn releases_use_up_no_retries_in_memory() {
     let retry = Retry::jittered(millis(200), Duration::ZERO).max_retries(3);
     drop(fixture.manager().lock("k").retry(retry).await.unwrap());
 }
+
+#[tokio::test]
+async fn refused_try_on_large_semaphore_reads_few_ttls() {
+    let fixture = Fixture::with_servers(1);
+    let server = &fixture.servers()[0];
+    (0..200)
+        .for_each(|permit| assert!(server.foreign_lock(&format!("s#{permit}"), "x", secs(600))));
+    let error = fixture.manager().semaphore("s", 200).try_acquire().await.unwrap_err();
+    assert!(error.retry_after().is_some(), "{error:?}");
+    // The script of the first guess reads a TTL too.
+    assert!(server.calls("pttl") <= 20, "{}", server.calls("pttl"));
+}

@@ -12,7 +12,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -72,6 +72,36 @@ pub(super) async fn request_in_loops(sim: Arc<Sim>) {
     };
     join_all(hosts.iter().cycle().take(hosts.len() * workers).map(work)).await;
     hosts[0].process.enter(|| drop(long_held));
+    if waiting.request.subject == Subject::Any {
+        request_beside_plain_locks(&waiting, sim.rng.pick(hosts)).await;
+    }
+}
+
+/// Two workers lock each key of the group on its own, with the same manager that requests any of them.
+async fn request_beside_plain_locks(waiting: &Waiting, host: &Host) {
+    let (sim, keys) = (&waiting.deployment.sim, waiting.request.subject.keys());
+    let (bound, is_served) =
+        (waiting.max_wait(2 * keys.len() + 1, MAX_HOLD), AtomicBool::new(false));
+    let lock_in_loop = async |key: &String| {
+        let ending = Ending::draw(sim);
+        while !is_served.load(Ordering::Relaxed) {
+            let started = now();
+            let request = Box::pin(host.manager.lock(key).ttl(TTL).wait_timeout(bound).acquire());
+            let result = host.process.run(request).await;
+            sim.oracle.check(result.is_ok(), || format!("{key} starved: {result:?}"));
+            let Ok(guard) = result else { return };
+            sim.oracle.acquired(&host.process, &guard, started, false);
+            waiting.hold(host, vec![guard], sim.rng.millis(HOLD_MS), ending).await;
+        }
+    };
+    let request_any = async {
+        for _ in 0..MIN_HOLDS_PER_WORKER {
+            sleep(MAX_HOLD).await;
+            waiting.take_briefly(host, bound, Ending::draw(sim)).await;
+        }
+        is_served.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(biased; join_all(keys.iter().chain(&keys).map(lock_in_loop)), request_any);
 }
 
 /// The first requests queue behind a long hold. That queue must shrink, so no later request gets a larger bound than

@@ -191,11 +191,14 @@ impl<'a> SlotSearch<'a> {
 
     /// A lock that is cached as free and on which this request had the turn at its last attempt.
     fn free_slot_with_turn(&self) -> Option<Candidate> {
-        let is_free = |index: &usize| self.slots.is(*index, &Slot::Free) && self.is_usable(*index);
+        let is_free = |index: &usize| {
+            self.slots.is(*index, &Slot::Free) && !self.unusable_indices.contains(index)
+        };
         let index = self.indices_with_turn().find(is_free)?;
         Some(Candidate { index, has_alternative: false })
     }
 
+    /// Whether the lock is worth a guess. This does not apply to turns, which also order a manager's own queues.
     fn is_usable(&self, index: usize) -> bool {
         !self.unusable_indices.contains(&index)
             && !self.engine.registry.is_held_locally(&self.keys[index])
@@ -216,7 +219,10 @@ impl<'a> SlotSearch<'a> {
         let offset = if wanted.is_empty() { 0 } else { random::index(wanted.len()) };
         wanted.rotate_left(offset);
         wanted.sort_by_key(|(_, changed_at)| Reverse(*changed_at));
-        wanted.into_iter().map(|(index, _)| index).find(|index| self.is_usable(*index))
+        wanted
+            .into_iter()
+            .map(|(index, _)| index)
+            .find(|index| !self.unusable_indices.contains(index))
     }
 
     /// Picks a usable slot that matches `predicate` and that this manager neither holds nor is acquiring. The choice is
@@ -327,7 +333,7 @@ impl<'a> SlotSearch<'a> {
                             index,
                             value,
                             Instant::now() + EXPIRY_REFRESH_WINDOW,
-                        ) && !self.params.scan.skips_ttls
+                        ) && summary.ttls_to_fetch.len() < self.params.scan.max_ttl_reads
                         {
                             summary.ttls_to_fetch.push((index, node));
                         }
