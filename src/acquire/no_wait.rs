@@ -29,8 +29,8 @@ use super::{
     failure::AttemptError,
     params::{AttemptParams, Fanout},
     record_result,
+    requested_turns::RequestedTurns,
     spec::LockSpec,
-    turns::RequestedTurns,
 };
 use crate::{
     engine::{Engine, claim_guard::ClaimGuard},

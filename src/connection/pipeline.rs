@@ -17,7 +17,7 @@ use super::{
     capabilities::Capabilities,
     queue::RequestQueue,
     request::OutgoingRequest,
-    status::{Retirement, Status},
+    status::{PipelineStatus, Retirement},
     timeouts::Timeouts,
     write_buffer::WriteBuffer,
 };
@@ -43,7 +43,7 @@ pub(super) struct Pipeline {
     pub(super) server: Capabilities,
     pub(super) admission: Admission,
     pub(super) breaker: CircuitBreaker,
-    pub(super) status: Status,
+    pub(super) status: PipelineStatus,
     /// Number of consecutive failed connections. This one counts as failed until it delivers a reply, because some
     /// servers and proxies accept a connection and then close it.
     pub(super) failure_count: u32,
@@ -82,7 +82,7 @@ impl Pipeline {
             server: Capabilities::new(),
             admission,
             breaker: CircuitBreaker::default(),
-            status: Status::Open,
+            status: PipelineStatus::Open,
             failure_count: failure_count.saturating_add(1),
             needs_undo: None,
             is_closing: false,

@@ -62,7 +62,7 @@ pub(super) struct ConnectionState {
 pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
-    Down(Outage),
+    Down(Downtime),
     /// A connection is being opened after `failure_count` consecutive failures. If there were any, most requests
     /// fail with `cause` instead of waiting for it; see [`ConnectionState::route`].
     Connecting {
@@ -74,14 +74,14 @@ pub(super) enum Phase {
 }
 
 /// Why a node has no connection, and when the next connect may start.
-pub(super) struct Outage {
+pub(super) struct Downtime {
     cause: Failure,
     /// Number of consecutive failed connections.
     failure_count: u32,
     backoff_until: Instant,
 }
 
-impl Outage {
+impl Downtime {
     /// An outage whose back-off starts at `since`.
     pub(super) fn new(since: Instant, cause: Failure, failure_count: u32) -> Self {
         Self { cause, failure_count, backoff_until: since + backoff(failure_count) }
@@ -117,7 +117,7 @@ pub(super) struct ConnectAttempt {
 impl ConnectionState {
     pub(super) fn new() -> Self {
         Self {
-            phase: Phase::Down(Outage::without_backoff(Failure::NotConnected, 0)),
+            phase: Phase::Down(Downtime::without_backoff(Failure::NotConnected, 0)),
             waiting_requests: VecDeque::new(),
             connect_tasks: ConnectTasks::default(),
             retired_connections: Vec::new(),
@@ -202,7 +202,7 @@ impl ConnectionState {
         if let Some(Retirement { since, cause, failure_count }) = connection.retirement() {
             let connection = connection.clone();
             self.keep_retired(connection);
-            self.phase = Phase::Down(Outage::new(since, cause, failure_count));
+            self.phase = Phase::Down(Downtime::new(since, cause, failure_count));
         }
     }
 
@@ -237,7 +237,7 @@ impl ConnectionState {
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
     pub(super) fn start_reconnect(&mut self) -> Result<ConnectAttempt, Failure> {
-        let Phase::Down(Outage { cause, failure_count, backoff_until }) = &self.phase else {
+        let Phase::Down(Downtime { cause, failure_count, backoff_until }) = &self.phase else {
             return Err(Failure::NotConnected);
         };
         let failure_count = *failure_count;
@@ -253,7 +253,7 @@ impl ConnectionState {
     /// shows nothing about the node, so the next request may start another at once.
     fn cancel_reconnect(&mut self) {
         let Phase::Connecting { failure_count, cause } = &self.phase else { return };
-        self.phase = Phase::Down(Outage::without_backoff(cause.clone(), *failure_count));
+        self.phase = Phase::Down(Downtime::without_backoff(cause.clone(), *failure_count));
     }
 
     /// Returns when to reconnect, if the node is down. The jitter keeps many processes from reconnecting at once.
@@ -574,7 +574,7 @@ impl ConnectGuard {
                     Failure::NoRuntime => state.cancel_reconnect(),
                     cause => {
                         state.phase =
-                            Phase::Down(Outage::new(Instant::now(), cause, failure_count));
+                            Phase::Down(Downtime::new(Instant::now(), cause, failure_count));
                     }
                 }
                 (rejected, false)

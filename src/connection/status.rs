@@ -1,7 +1,7 @@
 //! Whether a connection is still in use.
 //!
 //! A status only moves forward, from `Open` to `Retired` to `Broken`, and reconnecting creates a connection with a new
-//! ID. So if a [`ConnectionId`] is [still open](Status::is_open), the same connection has been in use since any reply
+//! ID. So if a [`ConnectionId`] is [still open](PipelineStatus::is_open), the same connection has been in use since any reply
 //! that carried that ID. A single server cannot have restarted meanwhile, because that ends its connections.
 //! `ConnectionState::is_current` relies on this.
 
@@ -20,7 +20,7 @@ pub(super) fn next_connection_id(is_single_server: bool) -> ConnectionId {
     ConnectionId { serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed), is_single_server }
 }
 
-pub(super) enum Status {
+pub(super) enum PipelineStatus {
     Open,
     /// Replies may still arrive. The only new requests are undos, the backlog, and commands that are sent again in
     /// another encoding.
@@ -38,7 +38,7 @@ pub(super) struct Retirement {
     pub(super) failure_count: u32,
 }
 
-impl Status {
+impl PipelineStatus {
     pub(super) const fn is_open(&self) -> bool {
         matches!(self, Self::Open)
     }

@@ -11,7 +11,7 @@ pub(crate) mod quorum;
 mod registry;
 mod renewal;
 mod task;
-pub(crate) mod turns;
+pub(crate) mod turn_guard;
 
 use std::{
     future::Future,
@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 
 use self::{
     group_keys::GroupKeys, queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes,
-    turns::Turns,
+    turn_guard::Turns,
 };
 use crate::{
     claim::{Claim, Progress, options::RenewalConfig},

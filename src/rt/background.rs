@@ -26,11 +26,11 @@ use crate::error::{Error, Result};
 /// Where a manager's tasks run: on the runtime that is current when each task is spawned, or on a dedicated thread.
 /// That thread exits when the last clone of this value is dropped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Background(Arc<Runtimes>);
+pub(crate) struct Background(Arc<BackgroundState>);
 
 /// The dedicated runtime, which is single-threaded and started on first use, and the runtime of the background task.
 #[derive(Debug, Default)]
-struct Runtimes {
+struct BackgroundState {
     /// The runtime of the task that renews locks and retries releases, while that task exists.
     task_runtime: Mutex<Option<Handle>>,
     /// Whether all tasks run on the dedicated runtime. If `false`, it serves only blocking calls and, once started,
@@ -155,7 +155,7 @@ impl Wake for Unpark {
     }
 }
 
-impl Runtimes {
+impl BackgroundState {
     /// Returns the dedicated runtime, starting its thread on first use.
     fn runtime(&self) -> io::Result<Handle> {
         let mut running = lock(&self.running_thread);

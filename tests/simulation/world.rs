@@ -58,13 +58,13 @@ pub(crate) struct Sim {
     aborted: AtomicBool,
     abort_notify: Notify,
     tasks: Mutex<JoinSet<()>>,
-    waiters: Mutex<BTreeMap<u64, Waiter>>,
+    waiters: Mutex<BTreeMap<u64, WaitingWorker>>,
     /// The number of finished waits for a lock, and their total duration.
     wait_stats: Mutex<(usize, Duration)>,
 }
 
 /// A worker that is waiting for a lock.
-struct Waiter {
+struct WaitingWorker {
     key: String,
     role: Role,
     process: Arc<Process>,
@@ -218,15 +218,19 @@ impl Sim {
         process: &Arc<Process>,
     ) -> WaiterGuard {
         let id = self.rng.next();
-        let waiter =
-            Waiter { key: key.to_owned(), role, process: process.clone(), since: Instant::now() };
+        let waiter = WaitingWorker {
+            key: key.to_owned(),
+            role,
+            process: process.clone(),
+            since: Instant::now(),
+        };
         lock(&self.waiters).insert(id, waiter);
         WaiterGuard { sim: self.clone(), id }
     }
 
     /// Whether a writer waits for `key`, or for all keys, and so may keep new readers out.
     fn has_waiting_writer(&self, key: &str) -> bool {
-        let is_for_key = |waiter: &Waiter| waiter.key == key || waiter.key == ALL_KEYS;
+        let is_for_key = |waiter: &WaitingWorker| waiter.key == key || waiter.key == ALL_KEYS;
         lock(&self.waiters).values().any(|waiter| waiter.role == Role::Writer && is_for_key(waiter))
     }
 

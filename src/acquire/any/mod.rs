@@ -14,8 +14,8 @@ use super::{
     failure::{AttemptError, Hints},
     params::AttemptParams,
     policy::Limits,
+    requested_turns::RequestedTurns,
     spec::LockSpec,
-    turns::RequestedTurns,
 };
 use crate::{
     engine::{

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     LockManager, Node,
-    connection::reconnect::{ConnectAttempt, Outage},
+    connection::reconnect::{ConnectAttempt, Downtime},
 };
 
 /// A managed connection to the first of two nodes. Its server replies only if the test does so.
@@ -127,7 +127,7 @@ async fn backoff_doubles_up_to_one_second_with_quarter_jitter() {
     let mut state = ConnectionState::new();
     let since = Instant::now();
     for (failures, millis) in [(0, 0), (1, 50), (2, 100), (9, 1_000)] {
-        state.phase = Phase::Down(Outage::new(since, Failure::NotConnected, failures));
+        state.phase = Phase::Down(Downtime::new(since, Failure::NotConnected, failures));
         for _ in 0..50 {
             let delay = (state.reconnect_at().unwrap() - since).as_millis();
             assert!((millis..=millis * 5 / 4).contains(&delay), "{delay} ms after {failures}");

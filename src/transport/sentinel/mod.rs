@@ -27,7 +27,7 @@ use tokio::{
 
 use self::{
     poller::{PollTimeouts, Poller},
-    reports::{Master, Reports},
+    reports::{Master, SentinelReports},
 };
 use super::{
     Connected, FailoverWatch,
@@ -212,7 +212,7 @@ impl Sentinel {
         let more_reports = async {
             poller.update_until(|reports| reports.has_agreement() || reports.is_complete()).await;
             let grace = MAX_REPORT_GRACE.min(node_timeout / 4);
-            stall_tolerant_timeout(grace, poller.update_until(Reports::is_complete)).await;
+            stall_tolerant_timeout(grace, poller.update_until(SentinelReports::is_complete)).await;
         };
         stall_tolerant_timeout(node_timeout / 2, more_reports).await;
         poller
@@ -270,7 +270,7 @@ impl Sentinel {
     }
 
     /// The best candidate for the master whose address is not in `tried`.
-    fn next_candidate(&self, reports: &Reports, tried: &[Address]) -> Option<Master> {
+    fn next_candidate(&self, reports: &SentinelReports, tried: &[Address]) -> Option<Master> {
         let candidates = reports.candidates(lock(&self.last_master).as_ref());
         candidates.into_iter().find(|master| !tried.contains(&master.address))
     }

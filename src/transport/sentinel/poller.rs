@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{
     Sentinel,
-    reports::{Master, Reports},
+    reports::{Master, SentinelReports},
 };
 use crate::{
     protocol::error::Failure,
@@ -42,7 +42,7 @@ pub(super) struct PollTimeouts {
 pub(super) struct Poller {
     /// One endless stream of reports for each Sentinel, tagged with the Sentinel's index.
     polls: SelectAll<BoxStream<'static, (usize, Result<Master, Failure>)>>,
-    pub(super) reports: Reports,
+    pub(super) reports: SentinelReports,
 }
 
 impl Poller {
@@ -60,7 +60,7 @@ impl Poller {
             };
             unfold(client, poll).boxed()
         });
-        Self { polls: polls.collect(), reports: Reports::new(deployment.sentinels.len()) }
+        Self { polls: polls.collect(), reports: SentinelReports::new(deployment.sentinels.len()) }
     }
 
     /// Waits for the next report and records it. Cancel-safe.
@@ -71,7 +71,10 @@ impl Poller {
         }
     }
 
-    pub(super) async fn update_until(&mut self, condition: impl Fn(&Reports) -> bool + Send) {
+    pub(super) async fn update_until(
+        &mut self,
+        condition: impl Fn(&SentinelReports) -> bool + Send,
+    ) {
         while !condition(&self.reports) {
             self.update().await;
         }

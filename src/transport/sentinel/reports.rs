@@ -18,9 +18,9 @@ pub(super) struct Master {
 }
 
 /// The result of the latest poll of each Sentinel; `None` while its first poll is in flight.
-pub(super) struct Reports(Vec<Option<Result<Master, Failure>>>);
+pub(super) struct SentinelReports(Vec<Option<Result<Master, Failure>>>);
 
-impl Reports {
+impl SentinelReports {
     pub(super) fn new(sentinel_count: usize) -> Self {
         Self(vec![None; sentinel_count])
     }

@@ -25,8 +25,8 @@ use crate::{
         attempt_span,
         failure::AttemptError,
         params::AttemptParams,
+        requested_turns::{MAX_TURNS, RequestedTurns},
         spec::LockSpec,
-        turns::{MAX_TURNS, RequestedTurns},
     },
     claim::command::Precedence,
     engine::{

@@ -67,7 +67,7 @@ struct Blocker {
 
 /// Tracks an outage, so that its start and its end are each reported once.
 #[derive(Debug, Default)]
-struct Outage {
+struct OutageTracker {
     started_at: Option<Instant>,
     /// Whether the start of the outage has been reported.
     is_reported: bool,
@@ -100,7 +100,7 @@ impl<'a> Progress<'a> {
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
         let started_at = Instant::now();
         let mut last_report: Option<(String, Instant)> = None;
-        let mut outage = Outage::default();
+        let mut outage = OutageTracker::default();
         let mut has_warned = false;
         sleep(INITIAL_DELAY).await;
         loop {
@@ -193,7 +193,7 @@ impl Blocker {
     }
 }
 
-impl Outage {
+impl OutageTracker {
     /// Reports an outage once it has lasted for `OUTAGE_REPORT_DELAY`, and then its end.
     fn update(&mut self, progress: &Progress<'_>) {
         let key = &progress.keys[0];

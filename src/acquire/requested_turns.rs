@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::failure::AttemptError;
 use crate::{
     claim::command::Precedence,
-    engine::{Engine, claim_guard::ClaimGuard, turns::TurnGuard},
+    engine::{Engine, claim_guard::ClaimGuard, turn_guard::TurnGuard},
     types::key::Key,
 };
 
