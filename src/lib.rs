@@ -118,7 +118,7 @@ pub use crate::{
     manager::{LockManager, builder::LockManagerBuilder},
     node::{Node, into_node::IntoNode},
     preflight::{Finding, Preflight, Severity},
-    transport::auth::Credentials,
+    transport::credentials::Credentials,
     types::{
         event::RenewalEvent,
         retry::Retry,

@@ -9,7 +9,8 @@ use redis::{RedisConnectionInfo, RedisError};
 use super::{Kind, Node};
 use crate::transport::{
     Connector,
-    auth::{AuthConfig, Credentials, CredentialsProvider},
+    auth::AuthConfig,
+    credentials::{Credentials, CredentialsProvider},
 };
 
 impl Node {

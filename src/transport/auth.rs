@@ -1,43 +1,28 @@
-//! Authentication beyond the user and password in a URL: TLS certificates and credentials providers. A provider is a
-//! caller-supplied function that is called for each new connection, and again before the credentials expire.
+//! A node's authentication beyond the user and password in its URL: its TLS certificates and its credentials provider.
 
-use std::{
-    error::Error as StdError,
-    fmt,
-    future::{Future, pending},
-    pin::Pin,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+#[cfg(feature = "tls-rustls")]
+use std::sync::Arc;
 
-use futures_util::{FutureExt, Stream, StreamExt, future::Shared, stream};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use redis::ConnectionAddr;
 #[cfg(feature = "tls-rustls")]
-use redis::{Client, ConnectionInfo, TlsCertificates};
-use redis::{
-    ErrorKind, RedisConnectionInfo, RedisError, RedisResult,
-    auth::{BasicAuth, StreamingCredentialsProvider},
-};
+use redis::{Client, ConnectionInfo, ErrorKind, RedisError, TlsCertificates};
+use redis::{RedisConnectionInfo, RedisResult};
 #[cfg(feature = "tls-rustls")]
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
 use tokio::io::DuplexStream;
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use tokio_rustls::client::TlsStream;
 
-use super::MIN_CONNECT_TIMEOUT;
 #[cfg(feature = "tls-rustls")]
 use super::certificate_files::CertificateFiles;
+use super::credentials::{Credentials, CredentialsProvider, StreamingAdapter};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use super::tls;
-use crate::{protocol::error::Failure, rt::lock, targets};
+use crate::protocol::error::Failure;
 
 #[cfg(feature = "tls-rustls")]
 const INVALID_PEM: (ErrorKind, &str) = (
@@ -52,10 +37,6 @@ const ENCRYPTED_KEY: (ErrorKind, &str) = (
 #[cfg(feature = "tls-rustls")]
 const CORRUPT_ROOT_CERT: (ErrorKind, &str) =
     (ErrorKind::InvalidClientConfig, "one of the CA certificates is invalid");
-
-const DEFAULT_USER: &str = "default";
-/// Shorter lifetimes of credentials are rounded up to this minimum, so that the provider is not called in a tight loop.
-const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A node's credentials provider and TLS certificates.
 #[derive(Clone, Default)]
@@ -221,253 +202,4 @@ fn pem_error(certificates: &TlsCertificates) -> RedisError {
     });
     let is_all_valid = is_client_valid && certificates.root_cert.iter().all(is_valid_pem);
     if is_all_valid { CORRUPT_ROOT_CERT.into() } else { INVALID_PEM.into() }
-}
-
-/// A user name, a password or token, and how long they are valid. The provider passed to
-/// [`Node::with_credentials`](crate::Node::with_credentials) returns this type. `Debug` does not show the password.
-///
-/// ```
-/// use std::time::Duration;
-/// use redlatch::Credentials;
-///
-/// let credentials = Credentials::new("locks", "token").valid_for(Duration::from_secs(900));
-/// ```
-#[derive(Clone)]
-pub struct Credentials {
-    user: String,
-    password: String,
-    lifetime: Option<Duration>,
-}
-
-impl Credentials {
-    /// Creates credentials from a user name and a password. If `user` is empty, the user in the node's URL applies, or
-    /// `default` if the URL has none.
-    #[must_use]
-    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
-        Self { user: user.into(), password: password.into(), lifetime: None }
-    }
-
-    /// Sets how long the credentials are valid, starting now. By default they never expire. An open connection calls
-    /// the provider again when three quarters of `lifetime` have passed.
-    #[must_use]
-    pub fn valid_for(mut self, lifetime: Duration) -> Self {
-        self.lifetime = Some(lifetime);
-        self
-    }
-
-    /// Sets the user and password in the handshake settings.
-    #[cfg(feature = "sentinel")]
-    pub(super) fn apply_to(&self, settings: RedisConnectionInfo) -> RedisConnectionInfo {
-        settings.set_username(&self.user).set_password(&self.password)
-    }
-
-    fn to_basic_auth(&self) -> BasicAuth {
-        BasicAuth::new(self.user.clone(), self.password.clone())
-    }
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut debug = f.debug_struct("Credentials");
-        debug.field("user", &self.user).field("lifetime", &self.lifetime).finish_non_exhaustive()
-    }
-}
-
-type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
-
-/// Wraps the caller's function that supplies credentials.
-#[derive(Clone)]
-pub(crate) struct CredentialsProvider {
-    fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
-    /// The user to authenticate as when the provider returns an empty user name.
-    default_user: Arc<str>,
-    /// The most recent fetch, which may be running or complete.
-    latest_fetch: Arc<Mutex<Option<SharedFetch>>>,
-}
-
-/// A call of the provider that several connects can await. If one connect times out, the next one resumes the same
-/// call. Otherwise a provider that is slower than the connect timeout could never succeed.
-struct SharedFetch {
-    started_at: Instant,
-    result: Shared<FetchFuture>,
-    /// Whether the result is reused after the fetch has completed, which is the case while a `CacheGuard` exists.
-    is_cached: bool,
-}
-
-impl SharedFetch {
-    /// Whether a new connect may use this fetch: its result is cached, or it is still running and is not overdue.
-    fn is_reusable(&self) -> bool {
-        self.is_cached
-            || self.result.peek().is_none() && self.started_at.elapsed() < MIN_CONNECT_TIMEOUT
-    }
-}
-
-/// Keeps fetched credentials cached until it is dropped, so that connections that are opened together share them.
-#[cfg(feature = "cluster")]
-pub(super) struct CacheGuard<'a>(&'a CredentialsProvider);
-
-#[cfg(feature = "cluster")]
-impl Drop for CacheGuard<'_> {
-    fn drop(&mut self) {
-        *lock(&self.0.latest_fetch) = None;
-    }
-}
-
-impl CredentialsProvider {
-    pub(crate) fn new<F, A, E>(fetch: F) -> Self
-    where
-        F: Fn() -> A + Send + Sync + 'static,
-        A: Future<Output = Result<Credentials, E>> + Send + 'static,
-        E: Into<Box<dyn StdError + Send + Sync>>,
-    {
-        let fetch = Arc::new(move || {
-            let future = fetch();
-            let credentials =
-                async { future.await.map_err(|error| provider_error(error.into().as_ref())) };
-            Box::pin(credentials) as FetchFuture
-        });
-        Self { fetch, default_user: DEFAULT_USER.into(), latest_fetch: Arc::default() }
-    }
-
-    /// Sets the default user to the user in `settings`, or to `default` if there is none.
-    fn set_default_user(&mut self, settings: &RedisConnectionInfo) {
-        self.default_user = settings.username().unwrap_or(DEFAULT_USER).into();
-    }
-
-    /// Awaits the latest fetch if it is reusable, and otherwise calls the provider. Fills in the default user.
-    async fn credentials(&self) -> RedisResult<Credentials> {
-        let result = {
-            let mut latest_fetch = lock(&self.latest_fetch);
-            let reusable = latest_fetch.take().filter(SharedFetch::is_reusable);
-            let fetch = || SharedFetch {
-                started_at: Instant::now(),
-                result: (self.fetch)().shared(),
-                is_cached: false,
-            };
-            latest_fetch.insert(reusable.unwrap_or_else(fetch)).result.clone()
-        };
-        let mut credentials = result.await?;
-        if credentials.user.is_empty() {
-            credentials.user.push_str(&self.default_user);
-        }
-        Ok(credentials)
-    }
-
-    /// Fetches the credentials for one connection, and returns them with the adapter that refreshes them.
-    async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
-        let initial_credentials = self.credentials().await?;
-        Ok((
-            initial_credentials.clone(),
-            StreamingAdapter::new(self.clone(), Some(initial_credentials)),
-        ))
-    }
-
-    /// Fetches credentials once for all connections that are opened until the guard is dropped. The provider's latency
-    /// then does not count against each connect timeout, which can thus stay short enough to skip an unresponsive
-    /// server.
-    #[cfg(feature = "cluster")]
-    pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
-        let _credentials = self.credentials().await?;
-        if let Some(latest_fetch) = &mut *lock(&self.latest_fetch) {
-            latest_fetch.is_cached = true;
-        }
-        Ok(CacheGuard(self))
-    }
-
-    /// Creates an adapter for any number of connections. Such an adapter cannot distinguish a connection's two
-    /// subscriptions (see [`StreamingAdapter`]), so it calls the provider for both, unless a [`CacheGuard`] exists.
-    #[cfg(feature = "cluster")]
-    pub(super) fn shared_adapter(&self) -> StreamingAdapter {
-        StreamingAdapter::new(self.clone(), None)
-    }
-}
-
-/// Adapts a provider to the streaming interface of redis-rs.
-///
-/// Each redis-rs connection subscribes twice. It authenticates with the first item of the first stream and drops that
-/// stream. It then re-authenticates with every item of the second stream.
-pub(super) struct StreamingAdapter {
-    provider: CredentialsProvider,
-    /// The credentials that were already fetched for the initial `AUTH`, if the adapter serves a single connection.
-    initial_credentials: Option<Credentials>,
-    /// How often `subscribe` has been called.
-    subscription_count: AtomicUsize,
-}
-
-impl StreamingAdapter {
-    const fn new(provider: CredentialsProvider, initial_credentials: Option<Credentials>) -> Self {
-        Self { provider, initial_credentials, subscription_count: AtomicUsize::new(0) }
-    }
-}
-
-impl StreamingCredentialsProvider for StreamingAdapter {
-    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
-        let (login, due) = match (
-            &self.initial_credentials,
-            self.subscription_count.fetch_add(1, Ordering::Relaxed),
-        ) {
-            (Some(initial_credentials), 0) => (
-                Some(Ok(initial_credentials.to_basic_auth())),
-                Refresh::before_expiry(initial_credentials),
-            ),
-            (Some(initial_credentials), 1) => (None, Refresh::before_expiry(initial_credentials)),
-            _ => (None, Refresh::Now),
-        };
-        let refresher = Refresher { provider: self.provider.clone(), due };
-        Box::pin(stream::iter(login).chain(stream::unfold(refresher, Refresher::next)))
-    }
-}
-
-/// Calls the provider whenever a refresh is due.
-struct Refresher {
-    provider: CredentialsProvider,
-    due: Refresh,
-}
-
-/// When to fetch credentials next. `At` also holds the current credentials' lifetime, which sets the retry delay.
-enum Refresh {
-    Now,
-    At(Instant, Duration),
-    Never,
-}
-
-impl Refresh {
-    /// Schedules the refresh for when three quarters of the credentials' lifetime have passed.
-    fn before_expiry(credentials: &Credentials) -> Self {
-        let Some(lifetime) = credentials.lifetime else { return Self::Never };
-        let lifetime = lifetime.max(MIN_LIFETIME);
-        let due = Instant::now().checked_add(lifetime / 4 * 3);
-        due.map_or(Self::Never, |due| Self::At(due, lifetime))
-    }
-}
-
-impl Refresher {
-    /// Waits until the refresh is due, then calls the provider. This is the step function of `stream::unfold`.
-    async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
-        let retry_delay = match self.due {
-            Refresh::Now => MIN_LIFETIME,
-            Refresh::At(deadline, lifetime) => {
-                sleep_until(deadline).await;
-                lifetime / 20
-            }
-            Refresh::Never => pending().await,
-        };
-        match self.provider.credentials().await {
-            Ok(credentials) => {
-                self.due = Refresh::before_expiry(&credentials);
-                Some((Ok(credentials.to_basic_auth()), self))
-            }
-            // Retry after a small fraction of the lifetime, so that several attempts fit in before the expiry.
-            Err(error) => {
-                tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
-                self.due = Refresh::At(Instant::now() + retry_delay, retry_delay * 20);
-                Some((Err(error), self))
-            }
-        }
-    }
-}
-
-/// Wraps a provider's error, keeping its message. `protocol::error` recognizes the label, and treats it as transient.
-fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
-    (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
 }

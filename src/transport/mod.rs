@@ -9,6 +9,7 @@ pub(crate) mod auth;
 mod certificate_files;
 #[cfg(feature = "cluster")]
 mod cluster;
+pub(crate) mod credentials;
 pub(crate) mod diagnose;
 mod dns;
 mod handshake;

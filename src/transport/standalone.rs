@@ -21,12 +21,8 @@ use tokio::{
 };
 
 use super::{
-    auth::{AuthConfig, StreamingAdapter},
-    diagnose::ConnectDiagnoser,
-    dns,
-    handshake::NativeStream,
-    redis_rs::RawConnection,
-    trust_store,
+    auth::AuthConfig, credentials::StreamingAdapter, diagnose::ConnectDiagnoser, dns,
+    handshake::NativeStream, redis_rs::RawConnection, trust_store,
 };
 use crate::protocol::error::Failure;
 

@@ -1,0 +1,277 @@
+//! Credentials and their providers. A provider is a caller-supplied function that is called for each new connection, and
+//! again before the credentials expire.
+
+use std::{
+    error::Error as StdError,
+    fmt,
+    future::{Future, pending},
+    pin::Pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{FutureExt, Stream, StreamExt, future::Shared, stream};
+use redis::{
+    ErrorKind, RedisConnectionInfo, RedisError, RedisResult,
+    auth::{BasicAuth, StreamingCredentialsProvider},
+};
+use tokio::time::{Instant, sleep_until};
+
+use super::MIN_CONNECT_TIMEOUT;
+use crate::{rt::lock, targets};
+
+const DEFAULT_USER: &str = "default";
+/// Shorter lifetimes of credentials are rounded up to this minimum, so that the provider is not called in a tight loop.
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
+
+/// A user name, a password or token, and how long they are valid. The provider passed to
+/// [`Node::with_credentials`](crate::Node::with_credentials) returns this type. `Debug` does not show the password.
+///
+/// ```
+/// use std::time::Duration;
+/// use redlatch::Credentials;
+///
+/// let credentials = Credentials::new("locks", "token").valid_for(Duration::from_secs(900));
+/// ```
+#[derive(Clone)]
+pub struct Credentials {
+    user: String,
+    password: String,
+    lifetime: Option<Duration>,
+}
+
+impl Credentials {
+    /// Creates credentials from a user name and a password. If `user` is empty, the user in the node's URL applies, or
+    /// `default` if the URL has none.
+    #[must_use]
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
+        Self { user: user.into(), password: password.into(), lifetime: None }
+    }
+
+    /// Sets how long the credentials are valid, starting now. By default they never expire. An open connection calls
+    /// the provider again when three quarters of `lifetime` have passed.
+    #[must_use]
+    pub fn valid_for(mut self, lifetime: Duration) -> Self {
+        self.lifetime = Some(lifetime);
+        self
+    }
+
+    /// Sets the user and password in the handshake settings.
+    #[cfg(feature = "sentinel")]
+    pub(super) fn apply_to(&self, settings: RedisConnectionInfo) -> RedisConnectionInfo {
+        settings.set_username(&self.user).set_password(&self.password)
+    }
+
+    fn to_basic_auth(&self) -> BasicAuth {
+        BasicAuth::new(self.user.clone(), self.password.clone())
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Credentials");
+        debug.field("user", &self.user).field("lifetime", &self.lifetime).finish_non_exhaustive()
+    }
+}
+
+type FetchFuture = Pin<Box<dyn Future<Output = RedisResult<Credentials>> + Send>>;
+
+/// Wraps the caller's function that supplies credentials.
+#[derive(Clone)]
+pub(crate) struct CredentialsProvider {
+    fetch: Arc<dyn Fn() -> FetchFuture + Send + Sync>,
+    /// The user to authenticate as when the provider returns an empty user name.
+    default_user: Arc<str>,
+    /// The most recent fetch, which may be running or complete.
+    latest_fetch: Arc<Mutex<Option<SharedFetch>>>,
+}
+
+/// A call of the provider that several connects can await. If one connect times out, the next one resumes the same
+/// call. Otherwise a provider that is slower than the connect timeout could never succeed.
+struct SharedFetch {
+    started_at: Instant,
+    result: Shared<FetchFuture>,
+    /// Whether the result is reused after the fetch has completed, which is the case while a `CacheGuard` exists.
+    is_cached: bool,
+}
+
+impl SharedFetch {
+    /// Whether a new connect may use this fetch: its result is cached, or it is still running and is not overdue.
+    fn is_reusable(&self) -> bool {
+        self.is_cached
+            || self.result.peek().is_none() && self.started_at.elapsed() < MIN_CONNECT_TIMEOUT
+    }
+}
+
+/// Keeps fetched credentials cached until it is dropped, so that connections that are opened together share them.
+#[cfg(feature = "cluster")]
+pub(super) struct CacheGuard<'a>(&'a CredentialsProvider);
+
+#[cfg(feature = "cluster")]
+impl Drop for CacheGuard<'_> {
+    fn drop(&mut self) {
+        *lock(&self.0.latest_fetch) = None;
+    }
+}
+
+impl CredentialsProvider {
+    pub(crate) fn new<F, A, E>(fetch: F) -> Self
+    where
+        F: Fn() -> A + Send + Sync + 'static,
+        A: Future<Output = Result<Credentials, E>> + Send + 'static,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        let fetch = Arc::new(move || {
+            let future = fetch();
+            let credentials =
+                async { future.await.map_err(|error| provider_error(error.into().as_ref())) };
+            Box::pin(credentials) as FetchFuture
+        });
+        Self { fetch, default_user: DEFAULT_USER.into(), latest_fetch: Arc::default() }
+    }
+
+    /// Sets the default user to the user in `settings`, or to `default` if there is none.
+    pub(super) fn set_default_user(&mut self, settings: &RedisConnectionInfo) {
+        self.default_user = settings.username().unwrap_or(DEFAULT_USER).into();
+    }
+
+    /// Awaits the latest fetch if it is reusable, and otherwise calls the provider. Fills in the default user.
+    async fn credentials(&self) -> RedisResult<Credentials> {
+        let result = {
+            let mut latest_fetch = lock(&self.latest_fetch);
+            let reusable = latest_fetch.take().filter(SharedFetch::is_reusable);
+            let fetch = || SharedFetch {
+                started_at: Instant::now(),
+                result: (self.fetch)().shared(),
+                is_cached: false,
+            };
+            latest_fetch.insert(reusable.unwrap_or_else(fetch)).result.clone()
+        };
+        let mut credentials = result.await?;
+        if credentials.user.is_empty() {
+            credentials.user.push_str(&self.default_user);
+        }
+        Ok(credentials)
+    }
+
+    /// Fetches the credentials for one connection, and returns them with the adapter that refreshes them.
+    pub(super) async fn fetch(&self) -> RedisResult<(Credentials, StreamingAdapter)> {
+        let initial_credentials = self.credentials().await?;
+        Ok((
+            initial_credentials.clone(),
+            StreamingAdapter::new(self.clone(), Some(initial_credentials)),
+        ))
+    }
+
+    /// Fetches credentials once for all connections that are opened until the guard is dropped. The provider's latency
+    /// then does not count against each connect timeout, which can thus stay short enough to skip an unresponsive
+    /// server.
+    #[cfg(feature = "cluster")]
+    pub(super) async fn fetch_and_cache(&self) -> RedisResult<CacheGuard<'_>> {
+        let _credentials = self.credentials().await?;
+        if let Some(latest_fetch) = &mut *lock(&self.latest_fetch) {
+            latest_fetch.is_cached = true;
+        }
+        Ok(CacheGuard(self))
+    }
+
+    /// Creates an adapter for any number of connections. Such an adapter cannot distinguish a connection's two
+    /// subscriptions (see [`StreamingAdapter`]), so it calls the provider for both, unless a [`CacheGuard`] exists.
+    #[cfg(feature = "cluster")]
+    pub(super) fn shared_adapter(&self) -> StreamingAdapter {
+        StreamingAdapter::new(self.clone(), None)
+    }
+}
+
+/// Adapts a provider to the streaming interface of redis-rs.
+///
+/// Each redis-rs connection subscribes twice. It authenticates with the first item of the first stream and drops that
+/// stream. It then re-authenticates with every item of the second stream.
+pub(super) struct StreamingAdapter {
+    provider: CredentialsProvider,
+    /// The credentials that were already fetched for the initial `AUTH`, if the adapter serves a single connection.
+    initial_credentials: Option<Credentials>,
+    /// How often `subscribe` has been called.
+    subscription_count: AtomicUsize,
+}
+
+impl StreamingAdapter {
+    const fn new(provider: CredentialsProvider, initial_credentials: Option<Credentials>) -> Self {
+        Self { provider, initial_credentials, subscription_count: AtomicUsize::new(0) }
+    }
+}
+
+impl StreamingCredentialsProvider for StreamingAdapter {
+    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
+        let (login, due) = match (
+            &self.initial_credentials,
+            self.subscription_count.fetch_add(1, Ordering::Relaxed),
+        ) {
+            (Some(initial_credentials), 0) => (
+                Some(Ok(initial_credentials.to_basic_auth())),
+                Refresh::before_expiry(initial_credentials),
+            ),
+            (Some(initial_credentials), 1) => (None, Refresh::before_expiry(initial_credentials)),
+            _ => (None, Refresh::Now),
+        };
+        let refresher = Refresher { provider: self.provider.clone(), due };
+        Box::pin(stream::iter(login).chain(stream::unfold(refresher, Refresher::next)))
+    }
+}
+
+/// Calls the provider whenever a refresh is due.
+struct Refresher {
+    provider: CredentialsProvider,
+    due: Refresh,
+}
+
+/// When to fetch credentials next. `At` also holds the current credentials' lifetime, which sets the retry delay.
+enum Refresh {
+    Now,
+    At(Instant, Duration),
+    Never,
+}
+
+impl Refresh {
+    /// Schedules the refresh for when three quarters of the credentials' lifetime have passed.
+    fn before_expiry(credentials: &Credentials) -> Self {
+        let Some(lifetime) = credentials.lifetime else { return Self::Never };
+        let lifetime = lifetime.max(MIN_LIFETIME);
+        let due = Instant::now().checked_add(lifetime / 4 * 3);
+        due.map_or(Self::Never, |due| Self::At(due, lifetime))
+    }
+}
+
+impl Refresher {
+    /// Waits until the refresh is due, then calls the provider. This is the step function of `stream::unfold`.
+    async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
+        let retry_delay = match self.due {
+            Refresh::Now => MIN_LIFETIME,
+            Refresh::At(deadline, lifetime) => {
+                sleep_until(deadline).await;
+                lifetime / 20
+            }
+            Refresh::Never => pending().await,
+        };
+        match self.provider.credentials().await {
+            Ok(credentials) => {
+                self.due = Refresh::before_expiry(&credentials);
+                Some((Ok(credentials.to_basic_auth()), self))
+            }
+            // Retry after a small fraction of the lifetime, so that several attempts fit in before the expiry.
+            Err(error) => {
+                tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
+                self.due = Refresh::At(Instant::now() + retry_delay, retry_delay * 20);
+                Some((Err(error), self))
+            }
+        }
+    }
+}
+
+/// Wraps a provider's error, keeping its message. `protocol::error` recognizes the label, and treats it as transient.
+fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
+    (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
+}
