@@ -2,6 +2,7 @@
 
 mod fairness;
 mod hand_off;
+mod hand_over_cost;
 mod herd;
 mod herd_child;
 mod herd_processes;
@@ -35,7 +36,7 @@ pub struct Scenario {
 type Run = for<'a> fn(&'a Testbed) -> Pin<Box<dyn Future<Output = Outcome<Vec<Row>>> + 'a>>;
 
 /// All scenarios, in table order.
-pub const SCENARIOS: [Scenario; 19] = [
+pub const SCENARIOS: [Scenario; 20] = [
     scenario("round-trips", 80, |testbed| Box::pin(round_trips::run(testbed))),
     scenario("fairness", 120, |testbed| Box::pin(fairness::run(testbed))),
     scenario("one-task", 120, |testbed| Box::pin(one_task::one_node(testbed))),
@@ -46,6 +47,7 @@ pub const SCENARIOS: [Scenario; 19] = [
     scenario("tls", 180, |testbed| Box::pin(one_task::tls(testbed))),
     scenario("hung", 120, |testbed| Box::pin(hung::run(testbed))),
     scenario("hand-off", 120, |testbed| Box::pin(hand_off::run(testbed))),
+    scenario("hand-over-cost", 180, |testbed| Box::pin(hand_over_cost::run(testbed))),
     scenario("idle", 80, |testbed| Box::pin(idle::run(testbed))),
     scenario("herd", 120, |testbed| Box::pin(herd::run(testbed))),
     scenario("herd-processes", 180, |testbed| Box::pin(herd_processes::run(testbed))),
