@@ -209,19 +209,17 @@ async fn down_nodes_are_probed_last_and_do_not_count_as_subscribed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_signals_on_first_notice_and_on_probe_node_notice() {
+async fn release_on_each_node_signals_head() {
     let fixture = Fixture::new(3);
     let quorum = &fixture.engine.quorum;
     let guard = fixture.lock(SECOND).await;
     let queue_guard = fixture.enqueue();
     let _subscriptions = quorum.subscribe(from_ref(&fixture.key));
-    for (node, is_signalled) in
-        quorum.probe_order(&fixture.key).into_iter().rev().zip([true, false, true])
-    {
+    for node in 0..3 {
         let seen = queue_guard.signal_counts();
         let release = Command::Release { release_id: Some(7), keep_marked: None };
         quorum.client(node).execute(&guard.claim().identity, release).await.unwrap();
-        assert_eq!(queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen), is_signalled);
+        assert!(queue_guard.signal_counts().has_new(&[Signal::MaybeFree], seen));
     }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     Faults, OwnerToken,
     acquire::adopt,
-    claim::command::{Command, Identity, TouchMode},
+    claim::command::{Command, Identity, Precedence, TouchMode},
     engine::tests::Fixture,
     types::attempt_id::AttemptId,
 };

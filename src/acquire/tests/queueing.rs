@@ -3,7 +3,7 @@
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::{OwnerToken, engine::tests::Fixture};
+use crate::{OwnerToken, acquire::policy::SleepKind, engine::tests::Fixture};
 
 #[tokio::test(start_paused = true)]
 async fn next_waiter_skips_attempt_after_head_takes_lock() {
