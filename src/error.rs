@@ -81,7 +81,7 @@ pub enum Error {
     RetriesExhausted {
         /// The lock's key.
         key: String,
-        /// The number of attempts made: the first one and the retries.
+        /// The number of attempts that count: the first one and the [retries](crate::Retry#when-the-delays-apply).
         attempts: u32,
         /// Why the last attempt failed.
         source: Box<Self>,
@@ -96,7 +96,7 @@ pub enum Error {
     WaitTimeout {
         /// The lock's key.
         key: String,
-        /// The number of attempts made, which is at least one.
+        /// The number of attempts, which is at least one. With `max_retries`, only the first one and the retries count.
         attempts: u32,
         /// The time since the acquire began.
         waited: Duration,

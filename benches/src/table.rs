@@ -136,6 +136,7 @@ const NOTES: &str = "\
 - Permit waiters: each client has its own manager, and the distant one is behind a proxy that delays each direction by
   1 ms. Its share is the last. A wait still pending at the end counts until then. Of 1,024 permits, either another
   manager holds all but two throughout, or 1,280 tasks of the four clients hold them for 0.5 to 2 s each.
+- Managers on one key: each locks it in a loop, and a proxy delays each direction by 1 ms.
 - Queued readers: they share a manager, and wait for 300 ms behind a writer. The time lasts from the start of its
   release until the last reader holds the lock.
 - A herd's ideal is the sum of the measured hold times, because a 1 ms timer takes longer than 1 ms.";

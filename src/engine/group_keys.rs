@@ -1,5 +1,5 @@
 //! The keys of the groups (`lock_any` and semaphores) that are in use. Concurrent requests for one group share them, so
-//! that neither the memory of a waiter nor the work to build its keys grows with the group.
+//! that the memory of a waiter does not grow with the group.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -274,7 +274,7 @@ impl LockStatus {
     /// [shared](crate::LockRequest::shared).
     ///
     /// A writer that takes part in [the order](crate::guide::using#fairness) shows once it has waited for 100 ms, or for about
-    /// 2 s behind an exclusive lock of its own manager. It does not show if a reader has waited longer, and still shows for up to
+    /// 2 s if the waiter ahead of it in its own manager has the lock. It does not show if a reader has waited longer, and still shows for up to
     /// 3 seconds after a crash. Only a status from [`LockManager::inspect`](crate::LockManager::inspect) has this time, and only if a node
     /// lets the user read the key that records the oldest waiter.
     ///

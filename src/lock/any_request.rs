@@ -74,7 +74,8 @@ impl LockAnyRequest {
     /// # Errors
     ///
     /// As [`LockRequest::acquire`](crate::LockRequest::acquire). If all locks are held, the error refers to the one
-    /// that expires first. Also [`Error::Config`] if the list of keys is empty.
+    /// that expires first; a request that does not wait finds it as [`try_acquire`](Self::try_acquire) does. Also
+    /// [`Error::Config`] if the list of keys is empty.
     ///
     /// # Examples
     ///

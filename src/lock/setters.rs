@@ -265,7 +265,6 @@ macro_rules! setters {
         /// you release earlier, the key stays until the time is over, and no client can acquire it. Use this for a
         /// short job that several hosts start on the same schedule: a host whose clock is late still finds the key, and
         /// does not run the job again. Waiters are notified of the release, so that they retry when the key expires.
-        /// Those with [`max_retries`](crate::Retry::max_retries) do not spend a retry on this notice.
         ///
         /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
         /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed

@@ -145,7 +145,8 @@ impl LockManagerBuilder {
     /// An outage begins when a command is sent that no majority answers, and ends as soon as a majority answers one.
     /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. Every
     /// waiting request whose timeout has elapsed fails with [`Error::Unavailable`], even if it is queued behind others.
-    /// With a timeout of zero, an acquire fails after the first attempt that reaches no majority.
+    /// With a timeout of zero, an acquire fails after the first attempt that reaches no majority. With
+    /// [`max_retries`](crate::Retry::max_retries), the attempts within a delay do not begin an outage.
     ///
     /// Refused connections, timeouts, and servers that are loading, read-only, without a master or out of memory count
     /// as outages. Waiting does not fix keys of a wrong type, missing ACL permissions or wrong passwords: if these

@@ -31,8 +31,9 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// other processes for a lock that has just become free.
 ///
 /// With `max_retries`, the waiter does the same, and also makes an attempt at the end of each delay. Only those attempts
-/// count as retries. So on a lock that stays busy, the request lasts for the sum of its delays, plus the time of its
-/// attempts. The [outage timeout](crate::LockManagerBuilder::outage_patience) and a wait timeout can end it earlier.
+/// count as retries, also in errors and metrics. So on a lock that stays busy, the request lasts for the sum of its
+/// delays, plus the time of its attempts, once it is the first of its manager's waiters. The
+/// [outage timeout](crate::LockManagerBuilder::outage_patience) and a wait timeout can end it earlier.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,
@@ -130,8 +131,7 @@ impl Retry {
         self.max_retries.is_none_or(|max| attempts <= max)
     }
 
-    /// Whether the number of retries is limited. If so, an acquire uses this policy's delays instead of the crate's own
-    /// schedules, such as the back-off during an outage.
+    /// Whether the number of retries is limited.
     pub(crate) const fn is_limited(&self) -> bool {
         self.max_retries.is_some()
     }

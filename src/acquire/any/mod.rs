@@ -72,7 +72,7 @@ impl AnyOf {
             .then(|| limits.started + TTL_READ_DELAY)
     }
 
-    /// Acquires one of the free locks. If there is none, returns the error for the lock that expires first.
+    /// Acquires one of the free locks. If there is none, returns the error for the lock with the earliest known expiry.
     pub(super) async fn attempt(
         &self,
         engine: &Arc<Engine>,

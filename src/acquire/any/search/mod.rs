@@ -198,7 +198,7 @@ impl<'a> SlotSearch<'a> {
         Some(Candidate { index, has_alternative: false })
     }
 
-    /// Whether the lock is worth a guess. This does not apply to turns, which also order a manager's own queues.
+    /// Whether the search may pick this lock. This does not apply to turns, which also order a manager's own queues.
     fn is_usable(&self, index: usize) -> bool {
         !self.unusable_indices.contains(&index)
             && !self.engine.registry.is_held_locally(&self.keys[index])

@@ -266,9 +266,9 @@ impl Supervisor<'_> {
         latest_kill.map_or(now, |latest_kill| latest_kill.min(now + delay))
     }
 
-    /// When to abandon a scan of `/proc`, so that it cannot delay the job's termination.
+    /// When to abandon a scan of `/proc`, so that it does not use up the job's grace period.
     fn scan_deadline(&self) -> Instant {
-        self.before_expiry(self.guard.remaining()).max(Instant::now() + MAX_SIGNAL_DELAY)
+        Instant::now() + self.guard.remaining().saturating_sub(self.grace).max(MAX_SIGNAL_DELAY)
     }
 
     /// Handles a signal that redlatch received.

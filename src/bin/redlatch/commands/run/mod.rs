@@ -56,7 +56,7 @@ pub(super) async fn run(
     match acquire::acquire(&run, manager, options, &mut signals, reporter).await {
         Ok(guard) => run_under_lock(&run, &job, guard, manager, &mut signals, reporter).await,
         Err(NotAcquired::Failure(failure)) => {
-            // For a semaphore, the error's key is that of the permit that expires first.
+            // For a semaphore, the error's key is that of one of its permits.
             let key = failure.key().unwrap_or(&run.key);
             let message = failure_message(&failure, key, manager).await;
             if failure.code() != exit::HELD {
