@@ -58,8 +58,8 @@ async fn run_sends_two_scripts_to_each_of_five_nodes() {
 }
 
 /// After a release notice, a waiter probes one node first, however long ago its last round to all nodes was. Otherwise
-/// the waiters woken by one release would split the votes. Every third attempt still goes to all nodes, so the test
-/// publishes notices until it observes a probe.
+/// the waiters woken by one release would split the votes. The waiter learns of its rivals from the first notice after
+/// which it is refused, so the test publishes notices until it observes a probe.
 #[tokio::test]
 async fn waiter_probes_one_node_first_after_release_notice() {
     let fixture = Fixture::with_servers(3);
@@ -71,13 +71,10 @@ async fn waiter_probes_one_node_first_after_release_notice() {
     }
     let waiting = tokio::spawn(waiter.lock("k").acquire());
     fixture.wait_for_subscriber("k").await;
-    let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     let scripts = || fixture.servers().iter().map(Server::script_calls).sum::<u64>();
-    let mut token = guard.fencing_token().get();
-    let mut saw_probe = false;
-    for _ in 0..12 {
-        // Waits until the waiter has been idle for much longer than `FULL_ROUND_MAX_AGE`, within which it would probe
-        // one node even without a notice.
+    // Waits until the waiter has been idle for much longer than `PROBE_WINDOW`, within which it would probe one node
+    // even without a notice.
+    let scripts_when_idle = async || {
         let (mut last_count, mut since) = (scripts(), Instant::now());
         while since.elapsed() < millis(1_200) {
             sleep(millis(20)).await;
@@ -85,24 +82,16 @@ async fn waiter_probes_one_node_first_after_release_notice() {
                 (last_count, since) = (scripts(), Instant::now());
             }
         }
-        monitors.iter().for_each(|monitor| drop(monitor.commands()));
+        last_count
+    };
+    let mut token = guard.fencing_token().get();
+    let (mut before, mut saw_probe) = (scripts_when_idle().await, false);
+    for _ in 0..12 {
         token += 1;
-        for server in fixture.servers() {
-            let _receivers: u64 = server.query(&["PUBLISH", "{k}:released", &format!("{token} 0")]);
-        }
-        sleep(millis(100)).await;
-        let mut attempts: Vec<(String, usize)> = Vec::new();
-        for (node, monitor) in monitors.iter().enumerate() {
-            let commands = monitor.commands();
-            let script_lines = commands.into_iter().filter(|line| line.contains("EVALSHA"));
-            attempts.extend(script_lines.map(|line| (line, node)));
-        }
-        // MONITOR lines start with a timestamp, so this sorts them by time. Rounds to all nodes never begin with the
-        // same node twice, and hit a node at most twice in a row, where two rounds meet. Anything else is a probe.
-        attempts.sort();
-        let nodes: Vec<usize> = attempts.into_iter().map(|(_, node)| node).collect();
-        saw_probe = matches!(nodes[..], [one, other, ..] if one == other)
-            || nodes.windows(3).any(|three| three.iter().all(|node| *node == three[0]));
+        fixture.servers()[0].command(&["PUBLISH", "{k}:released", &format!("{token} 0")]);
+        let after = scripts_when_idle().await;
+        // A round to all nodes is three scripts, and a probe is one.
+        (saw_probe, before) = ((after - before) % 3 == 1, after);
         if saw_probe {
             break;
         }
