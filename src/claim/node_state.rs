@@ -51,8 +51,8 @@ pub(super) struct NodeState {
     repeated_refusals: u8,
     /// How many times the key was recreated on this node.
     heal_count: u32,
-    /// Whether a heal has begun, and none has had an outcome since.
-    is_heal_in_flight: bool,
+    /// Whether an acquire or heal has begun, and none has had an outcome since.
+    is_grant_in_flight: bool,
     pub(super) release: ReleaseState,
     /// Set to the current round when a command may have run after the release and recreated the key. The node must
     /// then confirm a release from a later round.
@@ -129,6 +129,7 @@ impl NodeState {
         if command.may_grant() {
             // The reply is ignored if the lock is lost by then, and an earlier refusal must not prevent the release.
             self.vote.is_refusal = false;
+            self.is_grant_in_flight = true;
         }
         self.has_overlapped_commands |= self.in_flight > 0;
         self.in_flight += 1;
@@ -137,6 +138,7 @@ impl NodeState {
     /// Undoes `begin_send` for a command that was never written.
     pub(super) fn cancel_send(&mut self, command: Command) {
         self.possible_grants = self.possible_grants.saturating_sub(command.may_grant().into());
+        self.is_grant_in_flight &= !command.may_grant();
         debug_assert!(self.in_flight > 0, "only a command in flight can be cancelled");
         self.in_flight = self.in_flight.saturating_sub(1);
     }
@@ -149,7 +151,7 @@ impl NodeState {
         outcome: &Outcome,
         connection_id: ConnectionId,
     ) {
-        self.is_heal_in_flight &= !matches!(command, Command::Touch { mode: TouchMode::Heal, .. });
+        self.is_grant_in_flight &= !command.may_grant();
         match outcome {
             Outcome::Replied(_) => self.connection_id = connection_id,
             Outcome::Indeterminate(_) | Outcome::NotApplied(_) => {}
@@ -196,14 +198,14 @@ impl NodeState {
         let may_heal = self.vote.is_refusal && self.is_within_heal_limits();
         if may_heal {
             self.vote.is_refusal = false;
-            self.is_heal_in_flight = true;
+            self.is_grant_in_flight = true;
         }
         may_heal
     }
 
-    /// Whether the node has confirmed `round`, or has refused it and is being healed.
+    /// Whether the node has confirmed `round`, or has refused it while a heal or a resent acquire is in flight.
     pub(super) fn has_or_may_get_key(&self, round: u32) -> bool {
-        self.has_confirmed(round) || self.is_heal_in_flight && self.has_replied_without_vote(round)
+        self.has_confirmed(round) || self.is_grant_in_flight && self.has_replied_without_vote(round)
     }
 
     /// Records that the key was recreated.
