@@ -9,7 +9,8 @@
 //!
 //! An attempt that lacks a majority because an open connection has closed is retried in the same way. A node may have
 //! granted that attempt, and its release may be late, so from then on refusals are retried too. A chosen owner is not
-//! retried then: its next attempt would overwrite the record by which a node refuses the first one, should that still arrive.
+//! retried then: its next attempt would overwrite the record by which a node refuses the first one, should that still
+//! arrive.
 
 use std::{
     future::{Future, poll_fn},
@@ -69,8 +70,7 @@ pub(super) async fn attempt_retrying_splits(
     group: Option<&AnyOf>,
     params: &mut AttemptParams<'_>,
 ) -> Result<ClaimGuard, AttemptError> {
-    let mut retries = SplitRetries::new(engine, params.deadline);
-    retries.has_chosen_owner = spec.owner.is_some();
+    let mut retries = SplitRetries::new(engine, params.deadline, spec.owner.is_some());
     // The search of a group goes on with a scan, which waits for the nodes anyway.
     params.must_identify_split = group.is_none();
     let mut turns = RequestedTurns::new(retries.attempt_started);
@@ -94,15 +94,15 @@ pub(crate) async fn try_acquire_all(
     specs: Vec<LockSpec>,
 ) -> Result<Vec<ClaimGuard>> {
     let metrics: Vec<_> = specs.iter().map(|spec| AcquireMetrics::start(spec.label)).collect();
-    let mut retries = SplitRetries::new(engine, None);
+    let has_chosen_owner = specs.iter().any(|spec| spec.owner.is_some());
+    let mut retries = SplitRetries::new(engine, None, has_chosen_owner);
     let mut skipped_nodes = NodeSet::default();
     let outcomes = loop {
         let mut outcomes = attempt_all(engine, &specs, &retries, skipped_nodes).await;
         // One holder is enough to fail the set, however the votes for the other keys went.
-        let failures = outcomes
-            .iter()
-            .enumerate()
-            .filter_map(|(index, outcome)| Some((is_retryable(outcome.as_ref().err()?), index)));
+        let failures = outcomes.iter().enumerate().filter_map(|(index, outcome)| {
+            Some((retries.should_retry(outcome.as_ref().err()?), index))
+        });
         let Some((_, index)) = failures.min() else { break outcomes };
         let Err(failure) = outcomes.remove(index) else { continue };
         match retries.on_failure(failure) {
@@ -152,11 +152,6 @@ async fn attempt_all(
     .await
 }
 
-/// Whether the attempt has shown neither a holder nor an outage.
-fn is_retryable(failure: &AttemptError) -> bool {
-    failure.is_split || is_interrupted(&failure.error)
-}
-
 /// Whether a majority may have replied, had no connection closed.
 fn is_interrupted(error: &Error) -> bool {
     let Error::Unavailable { needed, reached, nodes, unheard, .. } = error else { return false };
@@ -186,16 +181,23 @@ struct NextAttempt {
 }
 
 impl SplitRetries {
-    fn new(engine: &Engine, deadline: Option<Instant>) -> Self {
+    fn new(engine: &Engine, deadline: Option<Instant>, has_chosen_owner: bool) -> Self {
         Self {
             timeout: engine.settings.node_timeout.min(MAX_RETRY_TIME),
             deadline,
             attempt_started: Instant::now(),
             retry_count: 0,
             was_interrupted: false,
-            has_chosen_owner: false,
+            has_chosen_owner,
             reported_failure: None,
         }
+    }
+
+    /// Whether the failure shows neither a holder nor an outage, and another attempt is allowed.
+    fn should_retry(&self, failure: &AttemptError) -> bool {
+        let error = &failure.error;
+        let may_be_own_key = self.was_interrupted && error.is_contended() && !error.is_done();
+        failure.is_split || !self.has_chosen_owner && (is_interrupted(error) || may_be_own_key)
     }
 
     /// Returns the next attempt, or the failure that ends the request.
@@ -209,10 +211,8 @@ impl SplitRetries {
         let due = now + MIN_DELAY + window.mul_f64(random::unit());
 
         let error = &failure.error;
-        let is_interrupted = is_interrupted(error) && !self.has_chosen_owner;
-        self.was_interrupted |= is_interrupted;
-        let may_be_own_key = self.was_interrupted && error.is_contended() && !error.is_done();
-        let should_retry = failure.is_split || is_interrupted || may_be_own_key;
+        let should_retry = self.should_retry(&failure);
+        self.was_interrupted |= is_interrupted(error);
         let skipped_nodes =
             if failure.is_split { failure.failed_nodes } else { NodeSet::default() };
         // A retry leaves nodes out and may be cut short, so its node errors matter only if they show a new outage.

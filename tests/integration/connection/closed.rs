@@ -88,6 +88,15 @@ async fn chosen_owner_is_not_retried_when_connection_closes() {
     .await;
 }
 
+#[tokio::test]
+async fn set_with_chosen_owner_is_not_retried_when_connection_closes() {
+    assert_survives_closed_connection(async |manager| {
+        let request = manager.lock_all(["a", "b"]).owner(OwnerToken::new("me").unwrap());
+        assert!(request.try_acquire().await.unwrap_err().is_unavailable());
+    })
+    .await;
+}
+
 /// The foreign lock stands for the key of the interrupted attempt, whose release is late.
 #[tokio::test]
 async fn refusal_after_closed_connection_is_retried() {
