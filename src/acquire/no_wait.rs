@@ -56,7 +56,7 @@ pub(crate) async fn try_acquire(
     mut params: AttemptParams<'_>,
 ) -> Result<ClaimGuard> {
     let mut metrics = AcquireMetrics::start(spec.label);
-    let outcome = attempt_retrying_splits(engine, spec, group, &mut params).await;
+    let outcome = attempt_without_waiting(engine, spec, group, &mut params).await;
     metrics.failed_attempts = params.attempt_number - u32::from(outcome.is_ok());
     let result = outcome.map_err(|failure| failure.error);
     record_result(&mut metrics, result.as_ref());
@@ -64,13 +64,13 @@ pub(crate) async fn try_acquire(
 }
 
 /// Makes an attempt, and repeats it after a split vote or a closed connection. Updates `params` for each attempt.
-pub(super) async fn attempt_retrying_splits(
+pub(super) async fn attempt_without_waiting(
     engine: &Arc<Engine>,
     spec: &LockSpec,
     group: Option<&AnyOf>,
     params: &mut AttemptParams<'_>,
 ) -> Result<ClaimGuard, AttemptError> {
-    let mut retries = SplitRetries::new(engine, params.deadline, spec.owner.is_some());
+    let mut retries = NoWaitRetries::new(engine, params.deadline, spec.owner.is_some());
     // The search of a group goes on with a scan, which waits for the nodes anyway.
     params.must_identify_split = group.is_none();
     let mut turns = RequestedTurns::new(retries.attempt_started);
@@ -95,7 +95,7 @@ pub(crate) async fn try_acquire_all(
 ) -> Result<Vec<ClaimGuard>> {
     let metrics: Vec<_> = specs.iter().map(|spec| AcquireMetrics::start(spec.label)).collect();
     let has_chosen_owner = specs.iter().any(|spec| spec.owner.is_some());
-    let mut retries = SplitRetries::new(engine, None, has_chosen_owner);
+    let mut retries = NoWaitRetries::new(engine, None, has_chosen_owner);
     let mut skipped_nodes = NodeSet::default();
     let outcomes = loop {
         let mut outcomes = attempt_all(engine, &specs, &retries, skipped_nodes).await;
@@ -128,7 +128,7 @@ pub(crate) async fn try_acquire_all(
 async fn attempt_all(
     engine: &Arc<Engine>,
     specs: &[LockSpec],
-    retries: &SplitRetries,
+    retries: &NoWaitRetries,
     skipped_nodes: NodeSet,
 ) -> Vec<Result<ClaimGuard, AttemptError>> {
     let attempt_one = |spec| async move {
@@ -160,7 +160,7 @@ fn is_interrupted(error: &Error) -> bool {
 }
 
 /// Decides whether and when to repeat a failed attempt.
-struct SplitRetries {
+struct NoWaitRetries {
     /// The time allowed for retries, counted from the first failure.
     timeout: Duration,
     /// When the next attempt stops waiting for replies.
@@ -180,7 +180,7 @@ struct NextAttempt {
     skipped_nodes: NodeSet,
 }
 
-impl SplitRetries {
+impl NoWaitRetries {
     fn new(engine: &Engine, deadline: Option<Instant>, has_chosen_owner: bool) -> Self {
         Self {
             timeout: engine.settings.node_timeout.min(MAX_RETRY_TIME),
