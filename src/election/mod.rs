@@ -222,7 +222,7 @@ impl Election {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the lock is released in the background, which resigns.
+    /// As [`LockRequest::run`]. Releasing the lock resigns.
     ///
     /// # Errors
     ///

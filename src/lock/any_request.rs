@@ -64,8 +64,11 @@ impl LockAnyRequest {
     ///
     /// If a lock is free, this usually takes one round trip. If other processes hold some of the locks, it may take two
     /// more: one to find a free lock, and one to acquire it. The release of any of the locks wakes the waiters. Within
-    /// one manager, waiters are served in order of arrival. Between managers, the oldest waiter
-    /// [goes first](crate::guide::using#fairness) once it has waited for 100 ms.
+    /// one manager, waiters are served in order of arrival. Between managers,
+    /// [the order](crate::guide::using#fairness) is best effort.
+    ///
+    /// A request waits in line for at most four keys at a time. If their holds are long while other keys are released,
+    /// it moves on to those, and can wait for about four holds instead of two.
     ///
     /// # Cancel safety
     ///
@@ -132,7 +135,7 @@ impl LockAnyRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the lock is released in the background.
+    /// As [`LockRequest::run`](crate::LockRequest::run).
     ///
     /// # Errors
     ///

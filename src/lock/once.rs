@@ -85,8 +85,7 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the lock is released in the background. If the work had
-    /// succeeded, the key is still marked as done.
+    /// As [`run`](Self::run). If the work had succeeded, the key is still marked as done.
     ///
     /// # Errors
     ///

@@ -112,6 +112,10 @@ impl LockRequest {
     ///
     /// Guards that are acquired with the same owner token through [`acquire_or_extend`](Self::acquire_or_extend) share
     /// one lock.
+    ///
+    /// An owner token cannot be combined with [`unfenced`](Self::unfenced), [`holder`](Self::holder) or
+    /// [`shared`](Self::shared). Do not lock both `k` and `{k}` with chosen owner tokens: the two keys have the same
+    /// fencing counter, so locking one ends the lock on the other.
     pub fn owner(mut self, owner: OwnerToken) -> Self {
         self.options.owner = Some(owner);
         self
@@ -120,10 +124,10 @@ impl LockRequest {
     /// Takes the lock as a *reader*, which holds it together with other readers. Any ordinary lock on the same key is a
     /// *writer*, and excludes all readers.
     ///
-    /// Each reader has its own TTL, renewal and guard. Once a writer has waited for 100 ms, new readers wait behind it.
-    /// A task that takes the same shared lock twice can therefore deadlock, as with tokio's `RwLock`. Readers do not
-    /// wait behind a writer that is unfenced or otherwise [outside the order of waiters](crate::guide::using#fairness),
-    /// and can starve it.
+    /// Each reader has its own TTL, renewal and guard. New readers wait behind a writer that is [next in
+    /// line](crate::guide::using#fairness). A task that takes the same shared lock twice can therefore deadlock, as with
+    /// tokio's `RwLock`. Readers do not wait behind a writer that is outside that order, such as an unfenced one, and can
+    /// starve it. Readers that waited together enter together, one round trip after the first of them.
     ///
     /// A reader's [fencing token](LockGuard::fencing_token) is higher than that of every earlier writer, and lower than
     /// that of every later one. Among readers, tokens are neither unique nor ordered.
@@ -135,6 +139,8 @@ impl LockRequest {
     /// A shared lock cannot be combined with [`owner`](Self::owner), [`unfenced`](Self::unfenced) (on the request or on
     /// the manager), [`min_hold`](Self::min_hold), [`acquire_or_extend`](Self::acquire_or_extend) or
     /// [`run_once`](Self::run_once). Such a request fails with [`Error::Config`].
+    ///
+    /// On a cluster, a reader's release whose reply was lost can report [`Error::NotHeld`] although it has succeeded.
     ///
     /// ```
     /// # use redlatch::LockManager;
@@ -159,9 +165,8 @@ impl LockRequest {
     /// The lock expires after its [TTL](Self::ttl) unless you extend it or enable [`auto_renew`](Self::auto_renew), and
     /// its loss does not interrupt your work. [`run`](Self::run) handles both.
     ///
-    /// Within one manager, waiters for a key are served in order of arrival. Between managers, the oldest waiter goes
-    /// first once it has waited for 100 ms, so a process that locks a key in a loop cannot starve the others. This
-    /// order is best effort, and does not apply to [unfenced](Self::unfenced) locks.
+    /// Within one manager, waiters for a key are served in order of arrival. Between managers,
+    /// [the order](crate::guide::using#fairness) is best effort.
     ///
     /// # Cancel safety
     ///
@@ -192,13 +197,16 @@ impl LockRequest {
     }
 
     /// Takes the lock if it is free, without waiting for its holder or queueing behind other waiters. A
-    /// [reader](Self::shared) is also refused if a writer has been waiting for at least 100 ms.
+    /// [reader](Self::shared) is also refused if a writer is [next in line](crate::guide::using#fairness).
+    ///
+    /// The lock is held only while the guard exists, so `try_acquire().await.is_ok()` excludes nobody.
     ///
     /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
     /// after a random delay, so that one of them gets the lock. That adds up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
     /// if the nodes that reply do not show it on a majority. An attempt whose connection closes is repeated within the
-    /// same time, unless it has a [chosen owner](Self::owner). A refused connection fails at once.
+    /// same time, unless it has a [chosen owner](Self::owner). A refusal is then retried too, because the key may be that
+    /// of the interrupted attempt. A refused connection fails at once.
     ///
     /// # Cancel safety
     ///
@@ -281,17 +289,20 @@ impl LockRequest {
     /// This method waits for the lock as [`acquire`](Self::acquire) does. To skip the work if the lock is held, call
     /// `.wait_timeout(Duration::ZERO).run(..)`, and check the error with [`is_contended`](Error::is_contended).
     ///
-    /// `Ok` means that you held the lock until the work ended. Work that blocks its thread cannot be dropped when the
-    /// lock is lost, and may prevent [auto-renewal](Self::auto_renew) from running, so use
-    /// [`spawn_blocking`](tokio::task::spawn_blocking) for it. If such work outlasts the lock, its value is dropped and
-    /// you get [`Error::Lost`].
+    /// `Ok` means that you held the lock until the work ended.
+    ///
+    /// **Do not use `run` for work that blocks.** On the runtime's thread, such work can stop
+    /// [renewals](Self::auto_renew). In a [`spawn_blocking`](tokio::task::spawn_blocking) inside `work`, it goes on
+    /// after a cancellation has released the lock. [Let the thread own the lock](crate::guide::using#blocking-work):
+    /// `spawn_blocking(move || request.blocking_run(..))`.
     ///
     /// You get the work's value even if the nodes did not confirm the release. In that case a warning is logged, and
     /// the background task keeps retrying the release.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the lock is released in the background.
+    /// If the future is dropped, `work` is dropped too, and the lock is released in the background. Threads and tasks
+    /// that `work` has spawned go on without the lock.
     ///
     /// # Errors
     ///

@@ -96,7 +96,8 @@ impl LockSet {
         self.claims().for_each(|claim| claim.reports.set_warns_on_drop(true));
     }
 
-    /// Splits the set into the guards of its individual locks, sorted by key.
+    /// Splits the set into the guards of its individual locks, sorted by key. Use it for the methods that only a guard
+    /// has, such as [`complete`](LockGuard::complete).
     #[must_use = "if unused, the locks are released immediately"]
     pub fn into_guards(mut self) -> Vec<LockGuard> {
         mem::take(&mut self.guards)

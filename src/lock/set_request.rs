@@ -157,7 +157,7 @@ impl LockSetRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the locks are released in the background.
+    /// As [`LockRequest::run`].
     ///
     /// # Errors
     ///

@@ -152,7 +152,8 @@ macro_rules! setters {
         /// Renewals run on the manager's [background task](crate::LockManager#runtimes), normally on the runtime on
         /// which the manager was first used. **One** blocked worker of a multi-threaded runtime can stop renewals, if
         /// that worker runs tokio's I/O driver or the manager's background task. So use
-        /// [`spawn_blocking`](tokio::task::spawn_blocking) for blocking work:
+        /// [`spawn_blocking`](tokio::task::spawn_blocking) for blocking work, and [move the guard into
+        /// it](crate::guide::using#blocking-work), so that a cancelled caller does not release the lock:
         ///
         /// ```
         /// # use std::{thread::sleep, time::Duration};
@@ -161,12 +162,11 @@ macro_rules! setters {
         /// # let manager = LockManager::in_memory();
         /// let request = manager.lock("report").ttl(Duration::from_millis(200)).auto_renew();
         /// let guard = request.await?;
-        /// let report = tokio::task::spawn_blocking(|| {
+        /// let report = tokio::task::spawn_blocking(move || {
         ///     sleep(Duration::from_millis(500)); // more than twice the TTL
-        ///     42
+        ///     guard.blocking_release().map(|()| 42)
         /// });
-        /// assert_eq!(report.await?, 42);
-        /// assert!(guard.is_valid());
+        /// assert_eq!(report.await??, 42);
         /// # Ok(()) }
         /// ```
         ///

@@ -149,8 +149,8 @@ impl LockManagerBuilder {
     /// [`max_retries`](crate::Retry::max_retries), the attempts within a delay do not begin an outage.
     ///
     /// Refused connections, timeouts, and servers that are loading, read-only, without a master or out of memory count
-    /// as outages. Waiting does not fix keys of a wrong type, missing ACL permissions or wrong passwords: if these
-    /// prevent a majority, the acquire fails at once.
+    /// as outages. Waiting does not fix a wrong password, database or certificate, a missing ACL permission, an unknown
+    /// command or a key of another type: if these prevent a majority, the acquire fails at once.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -184,7 +184,7 @@ impl LockManagerBuilder {
     /// Each new connection reads the node's run ID and uptime, so the Redis user must be allowed to run `INFO`. A
     /// process that was connected before the restart measures the quarantine from when it reconnects. A process that
     /// connects for the first time relies on the uptime, which is wrong if the server's clock [was
-    /// changed](crate::guide::choosing#clocks-that-jump) after the server started. The uptime is in whole seconds, so a
+    /// changed](crate::guide::operations#clocks-that-jump) after the server started. The uptime is in whole seconds, so a
     /// node may be excluded for a second or two longer.
     ///
     /// ```
@@ -215,8 +215,7 @@ impl LockManagerBuilder {
     /// [`close`](LockManager::close) the manager if its locks must be released. You still need a tokio runtime to await
     /// the futures of this crate. `on_renewal` callbacks run on the dedicated thread.
     ///
-    /// The thread uses real time, also in a test that pauses tokio's clock. If a process forks, use the manager only
-    /// after the fork, because threads do not survive it.
+    /// The thread uses real time, also in a test that pauses tokio's clock.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -240,8 +239,8 @@ impl LockManagerBuilder {
     /// Sets how long a fencing counter outlives the last acquire, extend or renewal of its key. Default: 24 hours.
     ///
     /// The retention must be between 1 minute and 30 days. If twice a lock's TTL is longer than the retention, its
-    /// counter is kept for that time instead. Each key that was locked within this time takes about 130 bytes of each
-    /// node's memory.
+    /// counter is kept for that time instead. Each key that was locked within this time takes
+    /// [memory](crate::guide::operations#memory) on each node.
     ///
     /// A key without a counter gets its next fencing token from the client's clock. So tokens grow strictly unless the
     /// counter has expired *and* the clocks of the machines that lock the key differ by more than nine tenths of the

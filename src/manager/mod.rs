@@ -48,7 +48,7 @@ use crate::{
 /// - [`quorum`](Self::quorum) uses several independent servers, and works as long as more than half of them answer.
 /// - [`in_memory`](Self::in_memory) needs no server. It is for tests.
 ///
-/// The guide helps you [choose](crate::guide::choosing).
+/// The guide helps you [choose](crate::guide::operations#number-of-nodes).
 ///
 /// # Which lock
 ///
@@ -74,6 +74,8 @@ use crate::{
 ///
 /// A runtime that is alive but not driven stalls the tasks on it. This happens to a current-thread runtime outside
 /// `block_on`, for example. If you cannot avoid it, use a [dedicated runtime](LockManagerBuilder::dedicated_runtime).
+///
+/// If a process forks, use the manager only after the fork, because threads do not survive it.
 #[derive(Clone)]
 #[doc(alias("redlock", "mutex"))]
 pub struct LockManager {
@@ -237,6 +239,7 @@ impl LockManager {
     ///
     /// One failed node of a quorum is enough for [`Error::Unavailable`] if the lock is on a bare majority, or was
     /// [healed](crate::guide::using#healing) on a node whose counter a rival had moved. Try again when the node is back.
+    /// If rivals have moved so many counters that no majority has the lock's token, it cannot be adopted.
     ///
     /// # Examples
     ///

@@ -55,7 +55,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// If the client disconnects, axum drops this future at its current await, and the lock is released. Work that must
-/// complete regardless belongs in its own task: `tokio::spawn(request.run(..)).await`.
+/// complete regardless belongs in its own task: `tokio::spawn(request.run(..)).await`. Work that blocks belongs in a
+/// thread that owns the lock: `spawn_blocking(move || request.blocking_run(..)).await`.
 async fn pay(State(manager): State<LockManager>, Path(id): Path<u32>) -> Response {
     let request = manager.lock(format!("order:{id}:payment")).wait_timeout(Duration::from_secs(1));
     match request.run(async |guard| charge(guard.fencing_token()).await).await {
