@@ -40,8 +40,8 @@
 //!
 //! # The guide
 //!
-//! Start with [Using locks](guide::using). The [guide] lists all pages, including recipes, configuration, operations and
-//! the `redlatch` command.
+//! Start with [Using locks](guide::using), or with [Moving](guide::moving) if you have lock code of your own. The [guide]
+//! lists all pages, including recipes, configuration, operations and the `redlatch` command.
 //!
 //! # The main types
 //!

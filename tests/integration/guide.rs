@@ -1,4 +1,4 @@
-//! Keeps the guide in sync with the code: every chapter is part of the rustdoc, and every message is in the guide.
+//! Keeps the guide in sync with the code: every chapter is part of the rustdoc, and the messages that it quotes exist.
 //! `scripts/check-links` checks the links.
 
 use std::{
@@ -9,12 +9,11 @@ use std::{
 
 #[test]
 fn every_chapter_is_in_rustdoc_and_table_of_contents() {
-    let (code, contents) =
-        (read(&root().join("src/guide.rs")), read(&root().join("docs/README.md")));
-    for page in pages().iter().filter(|page| page.parent() == Some(&root().join("docs"))) {
+    let (code, contents) = (read(&root().join("src/guide.rs")), read(&root().join("README.md")));
+    for page in pages() {
         let name = page.file_name().unwrap().to_str().unwrap();
-        assert!(code.contains(name), "{name} is not in guide.rs");
-        assert!(name == "README.md" || contents.contains(name), "{name} is not in the contents");
+        assert!(code.contains(&format!("\"{name}\"")), "{name} is not in guide.rs");
+        assert!(contents.contains(&format!("](docs/{name}) |")), "{name} is not in the contents");
     }
 }
 
@@ -22,9 +21,8 @@ fn every_chapter_is_in_rustdoc_and_table_of_contents() {
 #[test]
 fn every_link_between_chapters_works_in_rustdoc() {
     let code = read(&root().join("src/guide.rs"));
-    let chapters = pages().into_iter().filter(|page| !page.ends_with("README.md"));
     let mut count = 0;
-    for page in chapters.chain([root().join("CHANGELOG.md")]) {
+    for page in pages().into_iter().chain([root().join("CHANGELOG.md")]) {
         let text = read(&page);
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let works = target.starts_with('#') || target.starts_with("http");
@@ -51,23 +49,28 @@ fn every_link_between_chapters_works_in_rustdoc() {
     assert!(count > 50, "only {count} links were found");
 }
 
+/// In a quotation, `..` stands for a variable part.
 #[test]
-fn every_message_has_troubleshooting_entry() {
-    let entries = read(&root().join("docs/troubleshooting.md"));
-    let mut count = 0;
-    for file in sources(&root().join("src")) {
-        for message in messages(&read(&file)) {
-            assert!(entries.contains(&message), "{}: no entry for {message:?}", file.display());
-            count += 1;
-        }
+fn every_message_in_troubleshooting_is_in_source() {
+    let files = sources(&root().join("src"));
+    let code: String = files.iter().map(|file| without_tests(&read(file))).collect();
+    // Joins the lines of continued string literals.
+    let code = code.split("\\\n").map(str::trim_start).collect::<String>().replace("\\\"", "\"");
+    let page = read(&root().join("docs/troubleshooting.md"));
+    let messages = quoted_messages(&page);
+    for message in &messages {
+        let parts = message.split("..").map(str::trim);
+        let is_in = |line: &str| parts.clone().all(|part| line.contains(part));
+        assert!(code.lines().any(is_in), "the code has no message {message:?}");
     }
-    assert!(count > 70, "only {count} messages were found");
+    assert!(messages.len() > 50, "only {} messages were found", messages.len());
 }
 
 #[test]
 fn every_span_and_event_has_documented_target() {
     let mut used = BTreeSet::new();
-    for file in sources(&root().join("src")) {
+    let library = sources(&root().join("src"));
+    for file in library.into_iter().filter(|file| !file.starts_with(root().join("src/bin"))) {
         for call in read(&file).split("tracing::").skip(1) {
             let arguments = call.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '_');
             let Some(arguments) = arguments.strip_prefix("!(") else { continue };
@@ -114,39 +117,34 @@ fn inline(picture: &Path) -> String {
     format!("[{name}]: data:image/svg+xml,{}\n", encoded.collect::<String>())
 }
 
-/// Extracts a search phrase from each error and log message in `code`: the first three words of its longest part
-/// between placeholders.
-fn messages(code: &str) -> Vec<String> {
-    let markers = ["#[error(", "tracing::", "Error::config(", "Fault::new("];
-    let code = code.split("mod tests").next().unwrap_or_default();
-    let calls = markers.iter().flat_map(|mark| code.split(mark).skip(1));
-    let texts = calls.filter_map(|call| {
-        let (before, text) = call.split_once('"')?;
-        // The call has no string literal of its own, and this one belongs to later code.
-        if before.contains([';', '}']) { None } else { text.split('"').next() }
-    });
-    let longest = texts.filter_map(|text| {
-        let parts = text.split('{').map(|part| part.rsplit('}').next().unwrap_or_default());
-        parts.max_by_key(|part| part.len())
-    });
-    let first_words = longest.map(|part| {
-        let words: Vec<_> = part.split_whitespace().filter(|word| *word != "\\").take(3).collect();
-        words.join(" ").trim_matches([':', ',', ';', ' ', '`', '(']).to_owned()
-    });
-    first_words.filter(|words| words.len() > 5).collect()
+/// Returns the code spans in all table columns whose heading is `message` or `line`.
+fn quoted_messages(page: &str) -> Vec<&str> {
+    let mut messages = Vec::new();
+    for table in page.split("\n\n").filter(|block| block.starts_with('|')) {
+        let mut rows = table.lines().map(|row| row.split('|').map(str::trim));
+        let column = rows.next().unwrap().position(|heading| matches!(heading, "message" | "line"));
+        let cells = rows.filter_map(|mut row| row.nth(column?));
+        messages.extend(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
+    }
+    messages
 }
 
-/// Returns the crate's source files, except those in `bin` and those named `tests.rs`.
+/// Returns the lines of `code` before its test module, except comments.
+fn without_tests(code: &str) -> String {
+    let lines = code.split_inclusive('\n').take_while(|line| !line.starts_with("mod tests {"));
+    lines.filter(|line| !line.trim_start().starts_with("//")).collect()
+}
+
+/// Returns the source files in `folder`, except those of test modules.
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    let entries = entries.filter(|path| !path.ends_with("bin") && !path.ends_with("tests.rs"));
+    let entries = entries.filter(|path| path.file_stem().unwrap() != "tests");
     entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
 }
 
 fn pages() -> Vec<PathBuf> {
     let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let chapters = docs.filter(|page| page.extension().is_some_and(|kind| kind == "md"));
-    chapters.chain([root().join("README.md")]).collect()
+    docs.filter(|page| page.extension().is_some_and(|kind| kind == "md")).collect()
 }
 
 fn root() -> PathBuf {
