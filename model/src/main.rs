@@ -1,4 +1,13 @@
 //! Model checker for redlatch's safety properties under every message order: `cargo run -p model`.
+//!
+//! It explores every state that a few guards and nodes can reach when messages are late, lost or repeated and keys
+//! expire early. It runs the crate's own claims and in-memory node, through `src/internals/model.rs` (feature `model`).
+//! Unlike the simulation, it has no clocks. The search uses stateright, because its models are written in Rust and can
+//! call the crate.
+//!
+//! A run prints what it checks, and `-- --deep` explores more states. `-- --without RULE` omits a rule and prints the
+//! shortest trace that leads to a violation. If you add a rule to the crate, add a way to omit it in `shortcut.rs`.
+//! `cargo test -p model --profile simulation` also checks that each omission leads to a violation.
 
 mod guard;
 mod memo;

@@ -6,8 +6,9 @@
 //! safety properties after every step. The schedules of [`progress`] also check that locks are granted, kept and removed.
 //!
 //! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
-//! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds. `REDLATCH_SEED=n` runs one seed and
-//! prints its trace.
+//! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds, and any number of them runs in constant
+//! memory. `REDLATCH_SEED=n` runs one seed and prints its trace (add `-- --nocapture`). The nightly workflow is set up to
+//! run new seeds each time. Add a seed that has failed to [`REGRESSION_SEEDS`]. `plan.rs` describes the kinds.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,6 +1,8 @@
 //! Checks that auto-renewed locks survive while a failed minority is the only fault.
 //!
 //! All managers race for each lock, so its winner may have it on a bare majority when the fault begins.
+//!
+//! A lock counts as inconclusive only if it was not granted in time, or if this process stalled shortly before the loss.
 
 use std::{
     fmt,

@@ -6,6 +6,8 @@
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
 //! They run on three or five nodes, and those for waiters also on one. Each process is at a different distance from each
 //! node, and uses the public API.
+//!
+//! `scripts/test --simulation progress_` runs them all, and `progress_waits` those for waiters.
 
 mod availability;
 mod cleanup;

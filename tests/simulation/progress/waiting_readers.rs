@@ -1,6 +1,10 @@
 //! Bounded waiting on a shared lock with many readers, under the conditions of [`waiting`](super::waiting).
 //!
 //! Readers that waited together enter together, so they count as one waiter in every bound, however many they are.
+//!
+//! A schedule fails if 200 to 300 queued readers do not all hold the lock within eight round trips of a release, if a
+//! periodic writer or a steady stream of readers exceeds the bound, or if a writer with limited retries fails or exceeds
+//! it behind overlapping readers.
 
 use std::{
     sync::{
