@@ -6,6 +6,9 @@
 //! A turn on a key that is held for long is useless, but a request cannot know how long a hold will last. So an entry
 //! can be replaced once it is half as old as the request. The entries thus last longer and longer, until one outlasts
 //! a hold.
+//!
+//! On a key without an entry, the request only yields. After a notice it tries the released key, so it gets turns where
+//! keys change hands. Scans and subscriptions still cover the whole group.
 
 use std::{sync::Arc, time::Duration};
 

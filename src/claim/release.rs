@@ -1,4 +1,12 @@
 //! The release of a withdrawn claim: what is sent to the nodes that need it, when to retry, and what the result is.
+//!
+//! The result is the first of these that applies to the nodes' [`ReleaseState`]s:
+//!
+//! 1. If a majority deleted the key, it is `Ok`.
+//! 2. If the nodes in `NotOurs` and `NotNeeded` make that impossible, it is `NotHeld`.
+//! 3. If a majority has replied or cannot have the key, and the others have failed, it is `Ok` if the lock was valid at
+//!    its withdrawal, and `NotHeld` otherwise. This does not apply to a release that marks the key as done.
+//! 4. If nothing is decided within `release_timeout`, it is `Unavailable`, and the background task keeps retrying.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},

@@ -9,6 +9,8 @@
 //!
 //! Stopping only changes the mode. The task discards the timer when it fires, so a start before then reuses it, and a
 //! start after that requests a new one. A new background task has no timers, so it begins with `reset_timers`.
+//!
+//! The timer for the deadline stays after a stop, so that the loss is still reported.
 
 use std::{
     mem,

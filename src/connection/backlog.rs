@@ -7,6 +7,8 @@
 //! A command in the backlog is not yet recorded as in flight on its claim. So if the lock is released meanwhile,
 //! neither the command nor a release is sent to this node. Requests leave the backlog in order, so a release still
 //! cannot overtake an earlier command (safety rule 2 in docs/proofs.md).
+//!
+//! A lock that a slow node never received has one vote fewer, until it is healed after the next extend or renewal.
 
 use std::{collections::VecDeque, mem};
 

@@ -4,6 +4,10 @@
 //! until the TTL is over. While the breaker is open, new locks leave the node out, except for one probe per back-off interval.
 //! Locks that may already have a key on the node are unaffected, so their renewals and releases always get through.
 //! So are locks that need every node: the errors may concern only one shard behind a proxy, and other keys must keep working.
+//!
+//! A lock needs every node if there are one or two, so the breaker then only warns. With more, it leaves the node out even
+//! if others are down. The first lock command that succeeds closes it. An error after which the command is resent in
+//! another form does not count; only the outcome of the repeat does. Clusters have no breaker.
 
 use crate::{protocol::error::Failure, rt::clock::LeaseInstant, types::backoff::Backoff};
 

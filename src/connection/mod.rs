@@ -18,7 +18,9 @@
 //! | file | contents |
 //! |---|---|
 //! | `request` | the request types, their send time, and which replies can belong to each |
+//! | `capabilities` | what the server supports, and the encoding that follows from it |
 //! | `queue` | the unanswered requests, and which of them a reply belongs to |
+//! | `dispatch` | what replies and errors mean for the connection and the node |
 //! | `outcome` | what a reply, failure or timeout means for the claim |
 //! | `status` | connection IDs, and whether a connection is open, retired or broken |
 //! | `admission` | whether a connection's server may vote |
@@ -34,10 +36,8 @@
 //! | `reconnect` | which connection is current; connecting, back-off and health checks |
 //! | `connect_task` | which task connects, and the takeover if its runtime stops running it |
 //! | `backlog` | holds back and sheds requests for a node that cannot keep up |
-//! | `capabilities` | what the server supports, and the encoding that follows from it |
 //! | `write_buffer` | the bytes that a native connection has yet to write |
 //! | `native_driver`, `redis_rs_driver` | the two drivers |
-//! | `dispatch` | what replies and errors mean for the connection and the node |
 //!
 //! The rest:
 //!

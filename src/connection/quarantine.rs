@@ -13,7 +13,7 @@
 //!
 //! A process that connects to a server for the first time has only the reported uptime, and trusts it. If the process
 //! timed a full quarantine instead, a short-lived process would never get a lock on any server. A first connection can
-//! therefore be misled if the server's clock was set forward after it started. `docs/choosing.md` lists this
+//! therefore be misled if the server's clock was set forward after it started. `docs/operations.md` lists this
 //! limitation.
 
 use std::{

@@ -2,6 +2,11 @@
 //! keeping retired connections for their undos.
 //!
 //! A *health check* is a `PING` on a connection that has been idle.
+//!
+//! A connection is retired when it breaks, after several consecutive timeouts, when a reply does not match its request,
+//! or when a single server replies that it is demoted or that the login is gone (see [`dispatch`](super::dispatch)). The
+//! next request opens another. If the node is at fault, or the connection never delivered a reply, a back-off comes first,
+//! during which requests fail at once.
 
 use std::{
     collections::VecDeque,

@@ -3,6 +3,11 @@
 //! A task starts as soon as a node's reply to a held lock is not a vote, whether it answers the acquire, an extend or a
 //! renewal. A lock has at most one such task, and it makes a limited number of passes. If a node still lacks the key
 //! after that, the next extend or renewal starts another.
+//!
+//! Each pass sleeps, sends a round of extends, and then heals. Healing does not wait for the first renewal, because it may
+//! need many tries: the attempts of waiters occupy a free node now and then, and while another node hangs, each of them
+//! does so for a whole node timeout. An explicit extend that a node has refused heals at once, without this task, because
+//! it may need that node for its majority.
 
 use std::sync::Arc;
 

@@ -4,6 +4,9 @@
 //! jobs. A lookup cannot be cancelled, so all connects in the process share it: there is at most one thread per host
 //! name. A connect that times out leaves the lookup running, and the next connect joins it or reuses its result.
 //! Otherwise a resolver that is slower than the timeout could never succeed.
+//!
+//! An expired result is never used, however slow the resolver is, because the address may belong to another server
+//! by then.
 
 use std::{
     collections::BTreeMap,

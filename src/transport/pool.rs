@@ -1,4 +1,7 @@
 //! Opens connections through the manager of a caller's deadpool pool. No connection is borrowed from the pool itself.
+//!
+//! A borrower may have changed the database of a pooled connection, so only a new one is certain to have the right
+//! database.
 
 use std::time::Duration;
 

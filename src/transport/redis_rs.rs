@@ -2,6 +2,20 @@
 //!
 //! A connection is either *native* (this crate reads and writes the socket itself) or backed by redis-rs. Its *driver*
 //! is the task in `crate::connection` that later takes it over and pipelines commands on it.
+//!
+//! # What the crate assumes of redis-rs 1.8
+//!
+//! - A command takes its place in the queue when its future is first *polled*, and one that finds the queue full can be
+//!   overtaken. The driver therefore polls in order, and stays within `Connector::max_in_flight`.
+//! - Timeouts and `READONLY` do not end a connection, and a half-open socket never does. The crate counts timeouts and
+//!   retires connections itself.
+//! - A cluster client sends a command up to 7 times (a pool's: 17), on its own schedule. So the acquire script accepts its
+//!   own grant, and the release script recognises its own deletion by the `x` in the fence, or by a space for a random
+//!   owner token.
+//! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
+//!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
+//!   (`GatedResolver` in `cluster.rs`).
+//! - A connection subscribes to its credentials twice (`StreamingAdapter` in `credentials.rs`).
 
 use std::time::Duration;
 

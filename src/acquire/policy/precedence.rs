@@ -1,10 +1,15 @@
 //! When a waiter requests the *turn*, by which the nodes let the oldest waiter go first (`protocol/lua/turn.lua`).
 //!
+//! A process that locks a key in a loop sends its next acquire directly behind its release, before any rival can react.
+//! Without the turn, the others could wait forever.
+//!
 //! A request yields to the turn at first, and requests it once it has waited for [`MIN_WAIT`]. Until then, a busy
 //! process can lock a key again at once, which keeps the throughput of a hot key high.
 //!
 //! A waiter makes an attempt after [`MIN_WAIT`] to request the turn. Each later attempt renews it, so the fallback poll
 //! is enough to keep it.
+//!
+//! A writer that cannot try again ignores the turn, so that it never fails on a free lock. An unfenced lock has no turn.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //!
 //! A *report* is the result of one poll: the master's address and its configuration *epoch*, which every failover
 //! increases. A Sentinel is *stale* if it still reports an earlier master.
+//!
+//! The driver of a command connection does the polling, and retires the connection when the Sentinels report a newer
+//! master. The pub/sub connection does the same.
 
 mod poller;
 mod reports;
