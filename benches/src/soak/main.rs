@@ -1,9 +1,7 @@
 //! The soak test, on a quorum of five servers. First, each server is restarted in turn while contended locks are renewed.
 //! Then managers lock a few dozen keys while the servers are suspended, killed and disconnected, have their scripts
-//! flushed, and are made slow, throttled or erroring by a proxy. It prints one table, and fails if a writer overlapped
-//! another holder of its key, no two readers ever overlapped, fencing tokens were out of order, an auto-renewed lock was
-//! lost in the restart or while a degraded minority was the only fault, or a lock key remains at the end. `scripts/soak`
-//! builds and runs it.
+//! flushed, and are made slow, throttled or erroring by a proxy. `scripts/soak` builds and runs it, and its header lists
+//! the conditions under which it fails.
 
 mod chaos;
 mod checker;
