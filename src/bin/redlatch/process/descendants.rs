@@ -11,6 +11,10 @@
 //! Linux's `/proc`, only the group is signalled. A job can itself run redlatch, which starts a *nested* job with a tag
 //! of its own. That redlatch adopts the daemons of its job, which does not make them members.
 //!
+//! A scan precedes each forwarded signal, and the members that it finds stay members even if they detach later. There is
+//! also a scan once a second, whose last result is used when the main process ends. So a process that detached in the
+//! last second may still be a member, and a child with a session of its own that started in that second may be missed.
+//!
 //! The orphans of a job become children of redlatch, so its scans read only its own descendants, however many processes
 //! the host has. The watchdog, whose scans follow the death of redlatch, reads all processes.
 

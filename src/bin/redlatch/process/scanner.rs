@@ -2,7 +2,8 @@
 //! process is stuck in `execve`.
 //!
 //! If a read takes [`READ_TIMEOUT`], the scan starts again on a new thread, and the first result is used. All scans skip
-//! that process until the read has returned, so one stuck process costs one thread and one delay.
+//! that process until the read has returned, so one stuck process costs one thread and one delay. Meanwhile, that
+//! process is signalled only if another process of the job is in its group.
 
 use std::{
     fs,

@@ -4,6 +4,8 @@
 //! is stored as the soft `RLIMIT_LOCKS`, which Linux has not enforced since 2.4.25. Every descendant inherits it, and
 //! `/proc` shows it without privileges. Unlike an environment variable or a file descriptor, it survives `env -i`,
 //! `setproctitle` and `closefrom`.
+//!
+//! If the job resets the limit, or if it could not be set, an orphan outside the job's group can be missed.
 
 use std::{fs, ops::Range};
 

@@ -5,6 +5,10 @@
 //! to survive signals that are sent to redlatch's group or to the job's.
 //!
 //! Each line in the pipe is `group ID` for the job's process group, or `member PID START_TIME` for one of its processes.
+//!
+//! The watchdog can miss two kinds of processes. One is a child with a session of its own, however old, if redlatch and
+//! the main process are killed together, as by `pkill -9 -f`. The other is an orphan of a nested redlatch that has
+//! already exited.
 
 use std::{
     collections::HashSet,
