@@ -68,7 +68,8 @@ impl LockAnyRequest {
     /// [the order](crate::guide::using#fairness) is best effort.
     ///
     /// A request waits in line for at most four keys at a time. If their holds are long while other keys are released,
-    /// it moves on to those, and can wait for about four holds instead of two.
+    /// it moves on to those, and can wait for about four holds instead of two. In a group of more than 16 keys, it
+    /// can notice an expiry 500 ms late.
     ///
     /// # Cancel safety
     ///

@@ -385,7 +385,7 @@ impl LockManager {
     ///
     /// This method is for operators and dashboards. Do not base locking decisions on it, because each status may
     /// already be out of date. It iterates over all keys of a node's database with `SCAN`, which does not block the
-    /// server, but takes about a second for a million keys.
+    /// server, but takes longer the more keys there are.
     ///
     /// The Redis user needs the ACL permissions `+scan` and `+getrange`, and `+info` on a cluster. With `+pubsub`, each
     /// status also has the number of [waiters](LockStatus::waiting). A key counts as a lock if it has a fencing counter

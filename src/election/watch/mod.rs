@@ -40,6 +40,8 @@ const INITIAL_DELAY: Duration = Duration::from_millis(8);
 /// notified that the leader has resigned. The reported terms only grow, unless the nodes have lost their data. A period
 /// without a leader may go unreported, but a leader is always reported if the notice of its resignation arrives.
 /// If that leader resigned before the watch read its lock, its [name](Leader::name) is unknown.
+///
+/// On a quorum, the nodes are not read at the same instant, so the watch may report a candidate that never led.
 pub struct LeaderWatch {
     election: Election,
     /// Created by the first call of `changed`.
