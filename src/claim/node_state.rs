@@ -14,7 +14,8 @@ pub(super) const FIRST_ROUND: u32 = 1;
 /// The value of a "last round" before there has been one.
 pub(crate) const NO_ROUND: u32 = FIRST_ROUND - 1;
 
-/// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts.
+/// Maximum number of times that one lock's key is recreated on one node. High enough to survive node restarts. There is a
+/// limit because the node may keep evicting the key, or an operator may keep deleting it.
 const MAX_HEALS: u32 = 16;
 /// A lock that refuses this many extends and heals in a row is not a short-lived attempt, so its node is not healed.
 const MAX_REPEATED_REFUSALS: u8 = 16;
@@ -53,6 +54,8 @@ pub(super) struct NodeState {
     heal_count: u32,
     /// Whether an acquire or heal has begun, and none has had an outcome since.
     is_grant_in_flight: bool,
+    /// The last round that had been sent when an acquire or heal was granted.
+    round_at_last_grant: u32,
     pub(super) release: ReleaseState,
     /// Set to the current round when a command may have run after the release and recreated the key. The node must
     /// then confirm a release from a later round.
@@ -165,6 +168,9 @@ impl NodeState {
         let rules_out_grant = match outcome {
             Outcome::Replied(Response::Granted { .. } | Response::AlreadyOwned { .. }) => {
                 self.has_granted = true;
+                if command.may_grant() {
+                    self.round_at_last_grant = self.sent_round;
+                }
                 false
             }
             Outcome::Replied(_) => command.may_grant() || is_adoption,
@@ -203,9 +209,13 @@ impl NodeState {
         may_heal
     }
 
-    /// Whether the node has confirmed `round`, or has refused it while a heal or a resent acquire is in flight.
+    /// Whether the node has confirmed `round`, or may confirm the next one although it refused this one.
+    ///
+    /// That is so if an acquire or heal overlapped the round, because it may have run after the refusal. Its reply is
+    /// then no vote if it belongs to an earlier round.
     pub(super) fn has_or_may_get_key(&self, round: u32) -> bool {
-        self.has_confirmed(round) || self.is_grant_in_flight && self.has_replied_without_vote(round)
+        let has_overlapping_grant = self.is_grant_in_flight || self.round_at_last_grant >= round;
+        self.has_confirmed(round) || has_overlapping_grant && self.has_replied_without_vote(round)
     }
 
     /// Records that the key was recreated.

@@ -143,6 +143,27 @@ async fn heal_that_is_granted_after_loss_gets_release() {
     assert!(claim.nodes_to_release().contains(&2));
 }
 
+/// After `NOSCRIPT`, an acquire or heal is resent behind a later extend.
+#[tokio::test(start_paused = true)]
+async fn grant_that_overlaps_refused_extend_allows_one_more_round() {
+    for command in [ACQUIRE, HEAL] {
+        let claim = held(NO_ID);
+        let may_confirm = |round| claim.read(|state| state.may_confirm_next_round(round));
+        let extend = || {
+            let round = claim.read(|state| state.latest_round) + 1;
+            assert!(responds_ours(&claim, 0, 7));
+            refuses(&claim, 2);
+            round
+        };
+        let grant = send(&claim, 2, command);
+        let round = extend();
+        assert!(may_confirm(round), "{command:?} is in flight");
+        record(&claim, 2, grant, Outcome::Replied(Response::Granted { token: 7 }));
+        assert!(may_confirm(round), "{command:?} has been granted");
+        assert!(!may_confirm(extend()), "the key of {command:?} is gone again");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn lock_that_may_be_shared_is_released_on_node_that_refused_it() {
     for (id, origin, is_released) in [
