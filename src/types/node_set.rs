@@ -8,6 +8,10 @@ impl NodeSet {
     pub(crate) fn contains(self, node: usize) -> bool {
         self.0 & bit(node) != 0
     }
+
+    pub(crate) fn insert(&mut self, node: usize) {
+        self.0 |= bit(node);
+    }
 }
 
 impl FromIterator<usize> for NodeSet {

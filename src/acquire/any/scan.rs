@@ -1,6 +1,6 @@
 //! Reads the state of many locks at once, without acquiring any.
 
-use std::sync::Arc;
+use std::{error::Error as _, sync::Arc};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
@@ -9,7 +9,9 @@ use crate::{
     acquire::params::{AttemptParams, Fanout},
     claim::tally::RoundSummary,
     engine::{Engine, outage::QuorumHealth},
+    error::NodeError,
     node::read::Peek,
+    protocol::error::Failure,
     types::{key::Key, token::OwnerToken},
 };
 
@@ -35,11 +37,12 @@ struct SlotReplies {
 /// Reads the state of all `keys`, with one request per node. With [`Fanout::ProbeFirst`], each key is read only from
 /// the first node in its probe order; otherwise it is read from every node.
 ///
-/// Returns the status of each key, and whether a majority of the nodes was reachable.
+/// Returns the status of each key, and whether a majority of the nodes was reachable. If so, adds the nodes that timed
+/// out to those that `params` skips, so that the search does not wait for them at each of its steps.
 pub(super) async fn scan(
     engine: &Arc<Engine>,
     keys: &[Arc<Key>],
-    params: &AttemptParams<'_>,
+    params: &mut AttemptParams<'_>,
 ) -> (Vec<SlotStatus>, QuorumHealth) {
     let quorum = &engine.quorum;
     let node_count = engine.quorum.node_count();
@@ -57,7 +60,11 @@ pub(super) async fn scan(
             .for_each(|node| indices_by_node[node].push(index));
     }
     let started = Instant::now();
+    let skipped_nodes = params.skipped_nodes;
     let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
+        if skipped_nodes.contains(node) {
+            return (node, Err(quorum.node(node).timeout_error(engine.settings.node_timeout)));
+        }
         (node, quorum.client(node).fetch_values(&select_keys(keys, indices)).await)
     };
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
@@ -65,9 +72,13 @@ pub(super) async fn scan(
     let mut slot_replies = vec![SlotReplies::default(); keys.len()];
     let mut summary = RoundSummary::new(node_count);
     let mut statuses = vec![SlotStatus::Unknown; keys.len()];
+    let mut hung_nodes = skipped_nodes;
     while let Some((node, response)) =
         quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
     {
+        if response.as_ref().is_err_and(is_timeout) {
+            hung_nodes.insert(node);
+        }
         let values = summary.record(response).into_iter().flatten();
         for (&index, value) in indices_by_node[node].iter().zip(values) {
             slot_replies[index].record(node, value);
@@ -82,6 +93,9 @@ pub(super) async fn scan(
         }
     }
     let health = QuorumHealth::from_summary(summary.clone());
+    if matches!(health, QuorumHealth::Available) {
+        params.skipped_nodes = hung_nodes;
+    }
     if let Some(held_index) =
         statuses.iter().position(|status| matches!(status, SlotStatus::Held(..)))
     {
@@ -114,6 +128,10 @@ pub(super) async fn fetch_expiries(
         }
     }
     expiries
+}
+
+fn is_timeout(error: &NodeError) -> bool {
+    matches!(error.source().and_then(|cause| cause.downcast_ref()), Some(Failure::TimedOut(_)))
 }
 
 fn select_keys(keys: &[Arc<Key>], indices: &[usize]) -> Vec<Arc<Key>> {

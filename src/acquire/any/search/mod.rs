@@ -307,7 +307,7 @@ impl<'a> SlotSearch<'a> {
         let mut summary = ScanSummary::default();
         for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
             let keys: Vec<_> = indices.iter().map(|&index| self.keys[index].clone()).collect();
-            let (statuses, health) = scan(self.engine, &keys, &self.params).await;
+            let (statuses, health) = scan(self.engine, &keys, &mut self.params).await;
             let first_held =
                 indices.iter().zip(&statuses).find_map(|(&index, status)| match status {
                     SlotStatus::Held(value, _) if !health.is_outage() => {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    LockManager, Node,
     acquire::{
         any::tests::keys,
         params::Fanout::AllWithHealth,
@@ -32,12 +33,31 @@ async fn scan_ignores_hung_minority_and_outage_costs_one_timeout_for_all_keys() 
     let started = Instant::now();
     fixture.faults[0].hang();
     assert_eq!(
-        scan(&fixture.engine, &keys, &params(AllWithHealth)).await.0,
+        scan(&fixture.engine, &keys, &mut params(AllWithHealth)).await.0,
         [SlotStatus::Free, SlotStatus::Free]
     );
     fixture.faults[1].hang();
     assert!(failed_search(&fixture, &keys, Slots::new(&keys)).await.health.is_outage());
     assert_eq!(started.elapsed(), fixture.engine.settings.node_timeout);
+}
+
+/// The scan needs the hung node, because the other two disagree on every key.
+#[tokio::test(start_paused = true)]
+async fn search_waits_for_hung_node_only_once() {
+    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+    let rival = LockManager::single(nodes[1].clone()).build().unwrap();
+    let _held = rival.lock_all(["a", "b"]).await.unwrap();
+    let manager = LockManager::quorum(nodes).build().unwrap();
+    let engine = manager.engine();
+    let keys = keys(engine, &["a", "b"]);
+    let (spec, slots, started) = (spec(&keys[0]), Slots::new(&keys), Instant::now());
+    slots.begin_scan();
+    faults[0].hang();
+    let mut turns = RequestedTurns::new(started);
+    let search = SlotSearch::new(&keys, engine, &spec, params(AllWithHealth), slots, &mut turns);
+    let error = search.run().await.unwrap_err().error;
+    assert_eq!(started.elapsed(), engine.settings.node_timeout);
+    assert!(error.to_string().contains("no answer within 500ms"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
