@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::{
     acquire::params::{AttemptParams, Fanout},
     claim::tally::RoundSummary,
-    engine::{Engine, outage::QuorumHealth},
+    engine::{Engine, outage::QuorumHealth, quorum::Quorum},
     error::NodeError,
     node::read::Peek,
     protocol::error::Failure,
@@ -51,14 +51,7 @@ pub(super) async fn scan(
     // too few for a majority.
     let held_threshold =
         if nodes_per_key == 1 { 1 } else { node_count - quorum.majority_size() + 1 };
-    let mut indices_by_node = vec![Vec::new(); node_count];
-    for (index, key) in keys.iter().enumerate() {
-        quorum
-            .probe_order(key)
-            .into_iter()
-            .take(nodes_per_key)
-            .for_each(|node| indices_by_node[node].push(index));
-    }
+    let indices_by_node = assign_keys(quorum, keys, nodes_per_key);
     let started = Instant::now();
     let skipped_nodes = params.skipped_nodes;
     let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
@@ -128,6 +121,19 @@ pub(super) async fn fetch_expiries(
         }
     }
     expiries
+}
+
+/// Returns the indices of the keys to read from each node. Each key is read from the first nodes in its probe order.
+fn assign_keys(quorum: &Quorum, keys: &[Arc<Key>], nodes_per_key: usize) -> Vec<Vec<usize>> {
+    let mut indices_by_node = vec![Vec::new(); quorum.node_count()];
+    for (index, key) in keys.iter().enumerate() {
+        quorum
+            .probe_order(key)
+            .into_iter()
+            .take(nodes_per_key)
+            .for_each(|node| indices_by_node[node].push(index));
+    }
+    indices_by_node
 }
 
 fn is_timeout(error: &NodeError) -> bool {
