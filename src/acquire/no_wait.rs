@@ -8,9 +8,9 @@
 //! after one node timeout.
 //!
 //! An attempt that lacks a majority because an open connection has closed is retried in the same way. A node may have
-//! granted that attempt, and its release may be late, so from then on refusals are retried too. A chosen owner is not
-//! retried then: its next attempt would overwrite the record by which a node refuses the first one, should that still
-//! arrive.
+//! granted that attempt, and its release may be late, so from then on refusals are retried too. A chosen owner is
+//! retried then only if the votes are also split. Its next attempt overwrites the record by which a node refuses the first
+//! one, so if that still arrives, its key stays on that node until the TTL is over.
 
 use std::{
     future::{Future, poll_fn},
@@ -99,7 +99,7 @@ pub(crate) async fn try_acquire_all(
     let mut skipped_nodes = NodeSet::default();
     let outcomes = loop {
         let mut outcomes = attempt_all(engine, &specs, &retries, skipped_nodes).await;
-        // One holder is enough to fail the set, however the votes for the other keys went.
+        // One failure that is not retried ends the request, however the votes for the other keys went.
         let failures = outcomes.iter().enumerate().filter_map(|(index, outcome)| {
             Some((retries.should_retry(outcome.as_ref().err()?), index))
         });

@@ -204,9 +204,10 @@ impl LockRequest {
     /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
     /// after a random delay, so that one of them gets the lock. That adds up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
-    /// if the nodes that reply do not show it on a majority. An attempt whose connection closes is repeated within the
-    /// same time, unless it has a [chosen owner](Self::owner). A refusal is then retried too, because the key may be that
-    /// of the interrupted attempt. A refused connection fails at once.
+    /// if the nodes that reply do not show it on a majority. A refused connection fails at once.
+    ///
+    /// An attempt whose connection closes is repeated within the same time. A refusal is then retried too, because the
+    /// key may be that of the interrupted attempt. With a [chosen owner](Self::owner), only split votes are retried.
     ///
     /// # Cancel safety
     ///
@@ -292,8 +293,10 @@ impl LockRequest {
     /// `Ok` means that you held the lock until the work ended.
     ///
     /// **Do not use `run` for work that blocks.** On the runtime's thread, such work can stop
-    /// [renewals](Self::auto_renew). In a [`spawn_blocking`](tokio::task::spawn_blocking) inside `work`, it goes on
-    /// after a cancellation has released the lock. [Let the thread own the lock](crate::guide::using#blocking-work):
+    /// [renewals](Self::auto_renew), unless the manager has a [runtime of its
+    /// own](crate::LockManagerBuilder::dedicated_runtime).
+    /// In a [`spawn_blocking`](tokio::task::spawn_blocking) inside `work`, it keeps running after a cancellation has
+    /// released the lock. [Let the thread own the lock](crate::guide::using#blocking-work):
     /// `spawn_blocking(move || request.blocking_run(..))`.
     ///
     /// You get the work's value even if the nodes did not confirm the release. In that case a warning is logged, and

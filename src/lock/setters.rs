@@ -162,11 +162,11 @@ macro_rules! setters {
         /// # let manager = LockManager::in_memory();
         /// let request = manager.lock("report").ttl(Duration::from_millis(200)).auto_renew();
         /// let guard = request.await?;
-        /// let report = tokio::task::spawn_blocking(move || {
+        /// let was_held = tokio::task::spawn_blocking(move || {
         ///     sleep(Duration::from_millis(500)); // more than twice the TTL
-        ///     guard.blocking_release().map(|()| 42)
+        ///     guard.is_valid()
         /// });
-        /// assert_eq!(report.await??, 42);
+        /// assert!(was_held.await?);
         /// # Ok(()) }
         /// ```
         ///
@@ -240,7 +240,8 @@ macro_rules! setters {
         /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
-        /// `max_hold` must be at least the TTL, or acquiring fails with [`Error::Config`](crate::Error::Config).
+        /// `max_hold` must be at least the TTL, or acquiring fails with [`Error::Config`](crate::Error::Config). For a
+        /// limit below the default 30 seconds, set the [`ttl`](Self::ttl) too.
         ///
         /// ```
         /// # use std::time::Duration;

@@ -467,11 +467,12 @@ impl LockManager {
     /// until these guards are released or dropped and the nodes have confirmed the releases. It returns the number of
     /// locks left unreleased. A remaining guard can still be released afterwards.
     ///
-    /// The call also waits for the nodes to record [forgotten](crate::LockGuard::forget) locks of a caller-supplied owner
-    /// token as held.
+    /// If you have just called [`forget`](crate::LockGuard::forget) on a lock with a chosen owner token, the call also
+    /// waits until the nodes have recorded that the lock is held, so that other processes can join it.
     ///
-    /// Call this method last, before the runtime shuts down. Otherwise the locks of recently dropped guards may stay in
-    /// Redis until their TTLs end, which is logged as a warning.
+    /// Call this method [last](crate::guide::operations#shutting-down-a-service): after your work has ended, and before
+    /// the runtime shuts down. Without it, the locks of recently dropped guards may stay in Redis until their TTLs end,
+    /// which is logged as a warning.
     ///
     /// # Cancel safety
     ///

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs,
+    env, fs, iter,
     path::{Path, PathBuf},
 };
 
@@ -59,9 +59,11 @@ fn every_message_in_troubleshooting_is_in_source() {
     let page = read(&root().join("docs/troubleshooting.md"));
     let messages = quoted_messages(&page);
     for message in &messages {
-        let parts = message.split("..").map(str::trim);
-        let is_in = |line: &str| parts.clone().all(|part| line.contains(part));
-        assert!(code.lines().any(is_in), "the code has no message {message:?}");
+        let is_in = |line: &str| {
+            let mut parts = iter::once("\"").chain(message.split("..").map(str::trim));
+            parts.try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+        };
+        assert!(code.lines().any(is_in), "no string in the code has the message {message:?}");
     }
     assert!(messages.len() > 50, "only {} messages were found", messages.len());
 }

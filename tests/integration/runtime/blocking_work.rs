@@ -63,7 +63,7 @@ async fn guard_in_thread_keeps_lock_when_handler_is_cancelled(fixture: Fixture) 
         let guard = request.acquire().await.unwrap();
         let work_and_release = move || {
             work();
-            guard.blocking_release()
+            drop(guard);
         };
         spawn_blocking(work_and_release).await
     };
