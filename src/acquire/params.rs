@@ -21,7 +21,7 @@ pub(crate) struct AttemptParams<'a> {
     pub(crate) is_buffered: bool,
     /// Whether a failure to reach a majority starts the time for which waiters tolerate an outage.
     pub(crate) records_outage: bool,
-    /// The nodes that the attempt leaves out, because they failed in the previous one or timed out in a scan.
+    /// The nodes that failed in the previous attempt or timed out in a scan. They are left out, except by a probe.
     pub(crate) skipped_nodes: NodeSet,
     /// The caller's entry in the wait queue, if it is queued.
     pub(crate) queue_guard: Option<&'a QueueGuard>,

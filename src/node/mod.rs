@@ -302,6 +302,11 @@ impl Node {
         NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
+    /// Creates the error for a node that an attempt leaves out.
+    pub(crate) fn skipped_error(&self) -> NodeError {
+        NodeError::new(&self.name, Failure::Skipped)
+    }
+
     /// Creates the error for a vote whose connection is no longer in use.
     pub(crate) fn discarded_vote_error(&self) -> NodeError {
         NodeError::new(&self.name, Failure::DiscardedVote).into_disconnect()

@@ -107,6 +107,8 @@ pub(crate) enum Failure {
     /// The command was not sent, because the release of its lock had already begun.
     #[error("not sent: the lock was released first")]
     Withdrawn,
+    #[error("skipped, because it had just timed out or failed")]
+    Skipped,
     #[error("unexpected reply")]
     UnexpectedReply,
     /// A reply did not match its request, so later replies on that connection cannot be trusted either.

@@ -12,7 +12,7 @@ use crate::{
     error::NodeError,
     node::read::Peek,
     protocol::error::Failure,
-    types::{key::Key, token::OwnerToken},
+    types::{key::Key, node_set::NodeSet, token::OwnerToken},
 };
 
 /// The state of one lock according to a scan.
@@ -37,13 +37,14 @@ struct SlotReplies {
 /// Reads the state of all `keys`, with one request per node. With [`Fanout::ProbeFirst`], each key is read only from
 /// the first node in its probe order; otherwise it is read from every node.
 ///
-/// Returns the status of each key, and whether a majority of the nodes was reachable. If so, adds the nodes that timed
-/// out to those that `params` skips, so that the search does not wait for them at each of its steps.
+/// Returns the status of each key, whether a majority of the nodes was reachable, and the nodes that an attempt on a key
+/// of unknown status should skip. These include the nodes that timed out although a majority replied, because the attempt
+/// would wait for them again.
 pub(super) async fn scan(
     engine: &Arc<Engine>,
     keys: &[Arc<Key>],
-    params: &mut AttemptParams<'_>,
-) -> (Vec<SlotStatus>, QuorumHealth) {
+    params: &AttemptParams<'_>,
+) -> (Vec<SlotStatus>, QuorumHealth, NodeSet) {
     let quorum = &engine.quorum;
     let node_count = engine.quorum.node_count();
     let nodes_per_key = if params.fanout == Fanout::ProbeFirst { 1 } else { node_count };
@@ -53,11 +54,7 @@ pub(super) async fn scan(
         if nodes_per_key == 1 { 1 } else { node_count - quorum.majority_size() + 1 };
     let indices_by_node = assign_keys(quorum, keys, nodes_per_key);
     let started = Instant::now();
-    let skipped_nodes = params.skipped_nodes;
     let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
-        if skipped_nodes.contains(node) {
-            return (node, Err(quorum.node(node).timeout_error(engine.settings.node_timeout)));
-        }
         (node, quorum.client(node).fetch_values(&select_keys(keys, indices)).await)
     };
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());
@@ -65,11 +62,12 @@ pub(super) async fn scan(
     let mut slot_replies = vec![SlotReplies::default(); keys.len()];
     let mut summary = RoundSummary::new(node_count);
     let mut statuses = vec![SlotStatus::Unknown; keys.len()];
-    let mut hung_nodes = skipped_nodes;
+    let mut hung_nodes = params.skipped_nodes;
     while let Some((node, response)) =
         quorum.wait_checking_timeouts(responses.next(), params.deadline).await.flatten()
     {
-        if response.as_ref().is_err_and(is_timeout) {
+        // In a cluster, one hung shard times out the read of all keys.
+        if response.as_ref().is_err_and(is_timeout) && !quorum.node(node).is_cluster() {
             hung_nodes.insert(node);
         }
         let values = summary.record(response).into_iter().flatten();
@@ -86,15 +84,13 @@ pub(super) async fn scan(
         }
     }
     let health = QuorumHealth::from_summary(summary.clone());
-    if matches!(health, QuorumHealth::Available) {
-        params.skipped_nodes = hung_nodes;
-    }
     if let Some(held_index) =
         statuses.iter().position(|status| matches!(status, SlotStatus::Held(..)))
     {
         engine.queues.record_health(&keys[held_index], started, &health);
     }
-    (statuses, health)
+    let has_majority = matches!(health, QuorumHealth::Available);
+    (statuses, health, if has_majority { hung_nodes } else { params.skipped_nodes })
 }
 
 /// Fetches the expiry of each held lock from the node that reported it. An entry is `None` if the query failed or the

@@ -85,7 +85,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
         let engine = manager.engine();
         let keys = keys(engine, &["k"]);
         let is_free = count - held_at.len() > count / 2;
-        let (statuses, health) = scan(engine, &keys, &mut params(Fanout::AllWithHealth)).await;
+        let (statuses, health, _) = scan(engine, &keys, &params(Fanout::AllWithHealth)).await;
         assert!(matches!(health, QuorumHealth::Available));
         match &statuses[..] {
             [SlotStatus::Free] => assert!(is_free, "{count} {held_at:?}"),
@@ -105,7 +105,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
         }
         // With `ProbeFirst`, the first node alone determines the status.
         let first = engine.quorum.probe_order(&keys[0])[0];
-        let (statuses, health) = scan(engine, &keys, &mut params(Fanout::ProbeFirst)).await;
+        let (statuses, health, _) = scan(engine, &keys, &params(Fanout::ProbeFirst)).await;
         assert!(matches!(health, QuorumHealth::Unknown));
         match &statuses[..] {
             [SlotStatus::Free] => assert!(!held_at.contains(&first)),

@@ -10,6 +10,7 @@ use std::{
     cmp::Reverse,
     convert::Infallible,
     future::{Future, pending},
+    mem,
     sync::Arc,
     time::Duration,
 };
@@ -42,6 +43,7 @@ use crate::{
     rt::random,
     types::{
         key::Key,
+        node_set::NodeSet,
         token::{Mark, OwnerToken},
     },
 };
@@ -96,6 +98,8 @@ pub(super) struct Candidate {
 struct ScanSummary {
     /// The indices of the locks whose state could not be determined.
     unknown_indices: Vec<usize>,
+    /// The nodes that the attempts on those locks skip.
+    skipped_nodes: NodeSet,
     /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
     ttls_to_fetch: Vec<(usize, usize)>,
     /// Whether a majority was reachable in the scan's last read.
@@ -307,7 +311,7 @@ impl<'a> SlotSearch<'a> {
         let mut summary = ScanSummary::default();
         for indices in [first, others].into_iter().filter(|indices| !indices.is_empty()) {
             let keys: Vec<_> = indices.iter().map(|&index| self.keys[index].clone()).collect();
-            let (statuses, health) = scan(self.engine, &keys, &mut self.params).await;
+            let (statuses, health, skipped_nodes) = scan(self.engine, &keys, &self.params).await;
             let first_held =
                 indices.iter().zip(&statuses).find_map(|(&index, status)| match status {
                     SlotStatus::Held(value, _) if !health.is_outage() => {
@@ -324,6 +328,7 @@ impl<'a> SlotSearch<'a> {
                         // The cached state may be long out of date.
                         self.slots.set(index, Slot::Unknown);
                         summary.unknown_indices.push(index);
+                        summary.skipped_nodes = skipped_nodes;
                     }
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
@@ -372,11 +377,13 @@ impl<'a> SlotSearch<'a> {
     /// Ends a search whose scan found no free lock. Tries a few locks of unknown state, and requests the turn on a
     /// few held ones. If none is acquired, returns an error for the held lock that expires first.
     async fn finish(mut self, summary: ScanSummary) -> Result<ClaimGuard, AttemptError> {
+        let skipped_nodes = mem::replace(&mut self.params.skipped_nodes, summary.skipped_nodes);
         for &index in summary.unknown_indices.iter().take(MAX_UNKNOWN_ATTEMPTS) {
             if let Some(claim_guard) = self.try_slot(index).await? {
                 return Ok(claim_guard);
             }
         }
+        self.params.skipped_nodes = skipped_nodes;
         let held: Vec<_> = summary
             .ttls_to_fetch
             .iter()

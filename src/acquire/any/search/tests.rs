@@ -33,7 +33,7 @@ async fn scan_ignores_hung_minority_and_outage_costs_one_timeout_for_all_keys() 
     let started = Instant::now();
     fixture.faults[0].hang();
     assert_eq!(
-        scan(&fixture.engine, &keys, &mut params(AllWithHealth)).await.0,
+        scan(&fixture.engine, &keys, &params(AllWithHealth)).await.0,
         [SlotStatus::Free, SlotStatus::Free]
     );
     fixture.faults[1].hang();
@@ -57,7 +57,27 @@ async fn search_waits_for_hung_node_only_once() {
     let search = SlotSearch::new(&keys, engine, &spec, params(AllWithHealth), slots, &mut turns);
     let error = search.run().await.unwrap_err().error;
     assert_eq!(started.elapsed(), engine.settings.node_timeout);
-    assert!(error.to_string().contains("no answer within 500ms"), "{error}");
+    assert!(error.to_string().contains("skipped, because it had just timed out"), "{error}");
+}
+
+/// The scan waits for the hung node because of `a`. The node recovers while the acquire of `b` is in flight.
+#[tokio::test(start_paused = true)]
+async fn free_lock_is_acquired_on_node_that_timed_out_in_scan() {
+    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+    let on_node = |node: usize| LockManager::single(nodes[node].clone()).build().unwrap();
+    let _held = on_node(1).lock("a").await.unwrap();
+    let manager = LockManager::quorum(nodes.clone()).build().unwrap();
+    let engine = manager.engine();
+    let keys = keys(engine, &["a", "b"]);
+    let (spec, slots) = (spec(&keys[0]), Slots::new(&keys));
+    slots.begin_scan();
+    faults[0].hang();
+    let mut turns = RequestedTurns::new(Instant::now());
+    let search = SlotSearch::new(&keys, engine, &spec, params(AllWithHealth), slots, &mut turns);
+    let _claim_guard = search.run().await.unwrap();
+    faults[0].up();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert!(on_node(0).inspect("b").await.unwrap().is_held());
 }
 
 #[tokio::test(start_paused = true)]
