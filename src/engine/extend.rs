@@ -46,9 +46,9 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
 /// Extends the lock, without retrying the nodes that fail.
 ///
 /// The extend succeeds once a majority lasts until its deadline, and fails once no majority can. One round may show
-/// neither, because other commands of the lock run at the same time: a heal can restore the key with a shorter TTL or
-/// still be in flight, and another thread's round can overtake this one and make its replies stale. The round is then
-/// repeated, behind those commands.
+/// neither, because other commands of the lock run at the same time: a heal can restore the key with a shorter TTL, an
+/// acquire or heal can run after a node has refused the extend, and another thread's round can overtake this one and make
+/// its replies stale. The round is then repeated, behind those commands.
 pub(crate) async fn extend_once(
     engine: &Arc<Engine>,
     claim: &Arc<Claim>,

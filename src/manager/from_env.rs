@@ -21,7 +21,7 @@ impl LockManager {
     /// Creates a manager from the environment variables that the `redlatch` command reads, so that a service and its
     /// cron jobs share their locks.
     ///
-    /// `REDLATCH_NODES` must be set. The guide lists [all variables](crate::guide::cli#servers-and-settings). Does no
+    /// `REDLATCH_NODES` must be set. The guide describes [the variables](crate::guide::configuration#environment). Does no
     /// I/O except reading certificate files, and needs no runtime. For more settings, see
     /// [`LockManagerBuilder::from_env`].
     ///
@@ -47,7 +47,7 @@ impl LockManager {
 impl LockManagerBuilder {
     /// Creates a builder from the environment variables that the `redlatch` command reads.
     ///
-    /// The guide lists [the variables](crate::guide::cli#servers-and-settings). Setters called afterwards override
+    /// The guide describes [the variables](crate::guide::configuration#environment). Setters called afterwards override
     /// them.
     ///
     /// ```no_run
