@@ -6,14 +6,9 @@ use std::collections::VecDeque;
 /// notices lag several releases behind.
 const CAPACITY: usize = 8;
 
-/// The IDs of a key's latest releases, oldest first.
+/// The IDs of a key's latest releases, oldest first, each with the source of its first notice.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecentReleases {
-    ids: VecDeque<u64>,
-    /// Whether the latest release is this manager's. Its next acquire then follows that release on every node, so the
-    /// nodes' notices add nothing.
-    is_latest_local: bool,
-}
+pub(super) struct RecentReleases(VecDeque<(u64, Source)>);
 
 /// Where a notice comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,26 +21,26 @@ pub(super) enum Source {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoticeAge {
     New,
-    /// Another notice of the latest release.
+    /// Another notice of a known release. It matters even if a later release is known, because each node of a shared
+    /// lock can have a different last reader.
     Duplicate,
-    /// A notice of a release that a later one has followed, or a node's notice of this manager's own release.
+    /// A node's notice of this manager's own release. The manager's next acquire follows that release on every node, so
+    /// the notice adds nothing.
     Stale,
 }
 
 impl RecentReleases {
     pub(super) fn record(&mut self, release_id: u64, source: Source) -> NoticeAge {
-        if self.ids.back() == Some(&release_id) {
-            let is_useless = self.is_latest_local && source == Source::Node;
-            return if is_useless { NoticeAge::Stale } else { NoticeAge::Duplicate };
+        match self.0.iter().find(|(id, _)| *id == release_id) {
+            Some((_, Source::Local)) if source == Source::Node => NoticeAge::Stale,
+            Some(_) => NoticeAge::Duplicate,
+            None => {
+                if self.0.len() == CAPACITY {
+                    self.0.pop_front();
+                }
+                self.0.push_back((release_id, source));
+                NoticeAge::New
+            }
         }
-        if self.ids.contains(&release_id) {
-            return NoticeAge::Stale;
-        }
-        if self.ids.len() == CAPACITY {
-            self.ids.pop_front();
-        }
-        self.ids.push_back(release_id);
-        self.is_latest_local = source == Source::Local;
-        NoticeAge::New
     }
 }
