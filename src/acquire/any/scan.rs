@@ -55,6 +55,9 @@ pub(super) async fn scan(
     let indices_by_node = assign_keys(quorum, keys, nodes_per_key);
     let started = Instant::now();
     let fetch_values = async |(node, indices): (usize, &Vec<usize>)| {
+        if params.skipped_nodes.contains(node) {
+            return (node, Err(quorum.node(node).skipped_error()));
+        }
         (node, quorum.client(node).fetch_values(&select_keys(keys, indices)).await)
     };
     let indices = indices_by_node.iter().enumerate().filter(|(_, indices)| !indices.is_empty());

@@ -98,7 +98,7 @@ pub(super) struct Candidate {
 struct ScanSummary {
     /// The indices of the locks whose state could not be determined.
     unknown_indices: Vec<usize>,
-    /// The nodes that the attempts on those locks skip.
+    /// The nodes that the attempts on those locks skip, according to the read of the first one.
     skipped_nodes: NodeSet,
     /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
     ttls_to_fetch: Vec<(usize, usize)>,
@@ -327,8 +327,10 @@ impl<'a> SlotSearch<'a> {
                     SlotStatus::Unknown => {
                         // The cached state may be long out of date.
                         self.slots.set(index, Slot::Unknown);
+                        if summary.unknown_indices.is_empty() {
+                            summary.skipped_nodes = skipped_nodes;
+                        }
                         summary.unknown_indices.push(index);
-                        summary.skipped_nodes = skipped_nodes;
                     }
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {

@@ -41,6 +41,19 @@ async fn scan_ignores_hung_minority_and_outage_costs_one_timeout_for_all_keys() 
     assert_eq!(started.elapsed(), fixture.engine.settings.node_timeout);
 }
 
+#[tokio::test(start_paused = true)]
+async fn scan_of_retry_does_not_wait_for_skipped_node() {
+    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+    let _held = LockManager::single(nodes[1].clone()).build().unwrap().lock("a").await.unwrap();
+    let manager = LockManager::quorum(nodes).build().unwrap();
+    let (engine, started) = (manager.engine(), Instant::now());
+    faults[0].hang();
+    let retry = AttemptParams { skipped_nodes: NodeSet::from_iter([0]), ..params(AllWithHealth) };
+    let (statuses, _, skipped_nodes) = scan(engine, &keys(engine, &["a"]), &retry).await;
+    assert_eq!((statuses, skipped_nodes), (vec![SlotStatus::Unknown], retry.skipped_nodes));
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
 /// The scan needs the hung node, because the other two disagree on every key.
 #[tokio::test(start_paused = true)]
 async fn search_waits_for_hung_node_only_once() {
