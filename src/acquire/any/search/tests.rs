@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::{
-    LockManager, Node,
     acquire::{
         any::tests::keys,
         params::Fanout::AllWithHealth,
@@ -11,19 +10,26 @@ use crate::{
     engine::tests::Fixture,
 };
 
+async fn search(
+    fixture: &Fixture,
+    keys: &[Arc<Key>],
+    slots: Arc<Slots>,
+) -> Result<ClaimGuard, AttemptError> {
+    let (spec, mut turns) = (spec(&keys[0]), RequestedTurns::new(Instant::now()));
+    SlotSearch::new(keys, &fixture.engine, &spec, params(AllWithHealth), slots, &mut turns)
+        .run()
+        .await
+}
+
 async fn failed_search(fixture: &Fixture, keys: &[Arc<Key>], slots: Arc<Slots>) -> AttemptError {
-    let spec = spec(&keys[0]);
-    SlotSearch::new(
-        keys,
-        &fixture.engine,
-        &spec,
-        params(AllWithHealth),
-        slots,
-        &mut RequestedTurns::new(Instant::now()),
-    )
-    .run()
-    .await
-    .unwrap_err()
+    search(fixture, keys, slots).await.unwrap_err()
+}
+
+/// A cache with which a search begins with a scan, and not with a guess.
+fn slots_without_guess(keys: &[Arc<Key>]) -> Arc<Slots> {
+    let slots = Slots::new(keys);
+    slots.begin_scan();
+    slots
 }
 
 #[tokio::test(start_paused = true)]
@@ -43,13 +49,12 @@ async fn scan_ignores_hung_minority_and_outage_costs_one_timeout_for_all_keys() 
 
 #[tokio::test(start_paused = true)]
 async fn scan_of_retry_does_not_wait_for_skipped_node() {
-    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
-    let _held = LockManager::single(nodes[1].clone()).build().unwrap().lock("a").await.unwrap();
-    let manager = LockManager::quorum(nodes).build().unwrap();
-    let (engine, started) = (manager.engine(), Instant::now());
-    faults[0].hang();
+    let fixture = Fixture::new(3);
+    let _held = fixture.other_manager(&[1]).lock("a").await.unwrap();
+    let (keys, started) = (keys(&fixture.engine, &["a"]), Instant::now());
+    fixture.faults[0].hang();
     let retry = AttemptParams { skipped_nodes: NodeSet::from_iter([0]), ..params(AllWithHealth) };
-    let (statuses, _, skipped_nodes) = scan(engine, &keys(engine, &["a"]), &retry).await;
+    let (statuses, _, skipped_nodes) = scan(&fixture.engine, &keys, &retry).await;
     assert_eq!((statuses, skipped_nodes), (vec![SlotStatus::Unknown], retry.skipped_nodes));
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
@@ -57,40 +62,26 @@ async fn scan_of_retry_does_not_wait_for_skipped_node() {
 /// The scan needs the hung node, because the other two disagree on every key.
 #[tokio::test(start_paused = true)]
 async fn search_waits_for_hung_node_only_once() {
-    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
-    let rival = LockManager::single(nodes[1].clone()).build().unwrap();
-    let _held = rival.lock_all(["a", "b"]).await.unwrap();
-    let manager = LockManager::quorum(nodes).build().unwrap();
-    let engine = manager.engine();
-    let keys = keys(engine, &["a", "b"]);
-    let (spec, slots, started) = (spec(&keys[0]), Slots::new(&keys), Instant::now());
-    slots.begin_scan();
-    faults[0].hang();
-    let mut turns = RequestedTurns::new(started);
-    let search = SlotSearch::new(&keys, engine, &spec, params(AllWithHealth), slots, &mut turns);
-    let error = search.run().await.unwrap_err().error;
-    assert_eq!(started.elapsed(), engine.settings.node_timeout);
+    let fixture = Fixture::new(3);
+    let _held = fixture.other_manager(&[1]).lock_all(["a", "b"]).await.unwrap();
+    let (keys, started) = (keys(&fixture.engine, &["a", "b"]), Instant::now());
+    fixture.faults[0].hang();
+    let error = failed_search(&fixture, &keys, slots_without_guess(&keys)).await.error;
+    assert_eq!(started.elapsed(), fixture.engine.settings.node_timeout);
     assert!(error.to_string().contains("skipped, because it had just timed out"), "{error}");
 }
 
 /// The scan waits for the hung node because of `a`. The node recovers while the acquire of `b` is in flight.
 #[tokio::test(start_paused = true)]
 async fn free_lock_is_acquired_on_node_that_timed_out_in_scan() {
-    let (nodes, faults): (Vec<_>, Vec<_>) = (0..3).map(|_| Node::in_memory_with_faults()).unzip();
-    let on_node = |node: usize| LockManager::single(nodes[node].clone()).build().unwrap();
-    let _held = on_node(1).lock("a").await.unwrap();
-    let manager = LockManager::quorum(nodes.clone()).build().unwrap();
-    let engine = manager.engine();
-    let keys = keys(engine, &["a", "b"]);
-    let (spec, slots) = (spec(&keys[0]), Slots::new(&keys));
-    slots.begin_scan();
-    faults[0].hang();
-    let mut turns = RequestedTurns::new(Instant::now());
-    let search = SlotSearch::new(&keys, engine, &spec, params(AllWithHealth), slots, &mut turns);
-    let _claim_guard = search.run().await.unwrap();
-    faults[0].up();
+    let fixture = Fixture::new(3);
+    let _held = fixture.other_manager(&[1]).lock("a").await.unwrap();
+    let keys = keys(&fixture.engine, &["a", "b"]);
+    fixture.faults[0].hang();
+    let _claim_guard = search(&fixture, &keys, slots_without_guess(&keys)).await.unwrap();
+    fixture.faults[0].up();
     tokio::time::sleep(Duration::from_millis(1)).await;
-    assert!(on_node(0).inspect("b").await.unwrap().is_held());
+    assert!(fixture.other_manager(&[0]).inspect("b").await.unwrap().is_held());
 }
 
 #[tokio::test(start_paused = true)]
