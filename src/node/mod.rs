@@ -302,7 +302,7 @@ impl Node {
         NodeError::new(&self.name, Failure::TimedOut(truncated))
     }
 
-    /// Creates the error for a node that an attempt leaves out.
+    /// Creates the error for a node that an attempt or a scan leaves out.
     pub(crate) fn skipped_error(&self) -> NodeError {
         NodeError::new(&self.name, Failure::Skipped)
     }
