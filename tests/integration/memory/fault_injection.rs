@@ -140,6 +140,23 @@ async fn grant_after_node_timeout_fails_acquire_and_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiter_that_is_granted_lock_after_close_leaves_no_turn() {
+    let (node, faults) = Node::in_memory_with_faults();
+    let [closing, other] =
+        [node.clone(), node].map(|node| LockManager::single(node).build().unwrap());
+    let holder = other.lock("k").await.unwrap();
+    let waiter = tokio::spawn(closing.lock("k").acquire());
+    // The waiter takes the turn. After the release, the node grants its attempt at once but replies late.
+    sleep(secs(1)).await;
+    faults.delay(millis(100));
+    drop(holder);
+    sleep(millis(50)).await;
+    assert_eq!(closing.close().await, 0);
+    assert!(matches!(waiter.await.unwrap(), Err(Error::Closed)));
+    drop(other.lock("k").shared().try_acquire().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_key_is_detected_at_next_renewal() {
     let (node, faults) = Node::in_memory_with_faults();
     let manager = LockManager::single(node).key_prefix("app:").build().unwrap();
