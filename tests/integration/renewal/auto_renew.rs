@@ -298,21 +298,16 @@ async fn renewal_survives_flushed_scripts(fixture: Fixture) {
     assert!(guard.is_valid() && events.losses().is_empty());
 }
 
-/// Safety rule 5: a slow reply must not lengthen the validity.
+/// Safety rule 5: a slow round trip must not lengthen the validity.
 async fn renewal_validity_starts_before_send(fixture: Fixture) {
     let (events, (proxies, builder)) = (Events::default(), fixture.proxied());
     let manager = builder.clock_drift(ClockDrift::new(0.0, Duration::ZERO)).build().unwrap();
     let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let _guard = request.auto_renew_every(millis(50)).await.unwrap();
     events.wait_for_renewals(1).await;
-    proxies.iter().for_each(Proxy::hold_replies);
-    let scripts: Vec<_> = fixture.servers().iter().map(Server::script_calls).collect();
-    eventually("every server has run a renewal", async || {
-        fixture
-            .servers()
-            .iter()
-            .zip(&scripts)
-            .all(|(server, before)| server.script_calls() > *before)
+    proxies.iter().for_each(Proxy::hold_requests);
+    eventually("a renewal is held back on a majority", async || {
+        2 * proxies.iter().filter(|proxy| proxy.held_requests() > 0).count() > proxies.len()
     })
     .await;
     let (sent_by, reported) = (Instant::now(), events.renewals());
