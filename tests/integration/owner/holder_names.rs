@@ -1,6 +1,6 @@
 //! Holder names: visible to other clients, without revealing the secret part of the owner token.
 
-use redlatch::{Error, FencingToken, LockTicket, OwnerToken};
+use redlatch::{Error, FencingToken, LockTicket, OwnerToken, Retry};
 
 use crate::support::{Fixture, Monitor, everywhere, millis, on_servers, secs, with_timeout};
 
@@ -170,8 +170,11 @@ async fn reported_holder_matches_retry_after() {
             let value = format!("{ttl_secs}/\u{1}{}", OwnerToken::random().as_str());
             server.command(&["SET", key, &value, "EX", &ttl_secs.to_string()]);
         }
-        let error = with_timeout(fixture.manager().lock(key).try_acquire()).await.unwrap_err();
-        let Error::AlreadyHeld { retry_after: Some(left), holder: Some(name), .. } = error else {
+        // `try_acquire` would retry the split vote until a deadline, at which a slow node counts as failed.
+        let retry = Retry::jittered(millis(1), millis(1)).max_retries(1);
+        let request = fixture.manager().lock(key).retry(retry);
+        let error = with_timeout(request.acquire()).await.unwrap_err();
+        let (Some(left), Some(name)) = (error.retry_after(), error.holder()) else {
             panic!("{error:?}");
         };
         let ttl_secs: u64 = name.parse().unwrap();
