@@ -98,7 +98,7 @@ pub(super) struct Candidate {
 struct ScanSummary {
     /// The indices of the locks whose state could not be determined.
     unknown_indices: Vec<usize>,
-    /// The nodes that the attempts on those locks skip, according to the read of the first one.
+    /// The nodes that the attempts on those locks skip. They come from the read that left the first of them unknown.
     skipped_nodes: NodeSet,
     /// The held locks whose TTL must be fetched, as pairs of the lock's index and the node that reported it.
     ttls_to_fetch: Vec<(usize, usize)>,
