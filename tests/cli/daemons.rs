@@ -19,7 +19,10 @@ enum End {
 }
 
 /// Starts a daemon, a child in a new session and, as root, a child under `su`. Then runs the command in the file `end`.
-const DEPLOY: &str = "chmod 777 .
+///
+/// Without the trap, bash ignores an INT that arrives just as `sleep` exits normally.
+const DEPLOY: &str = "trap 'trap - INT; kill -INT $$' INT
+    chmod 777 .
     setsid -f sh step daemon
     test $(id -u) != 0 || su -s /bin/sh nobody -c 'sh step su; true' &
     setsid sh step child &
