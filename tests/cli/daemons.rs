@@ -20,14 +20,14 @@ enum End {
 
 /// Starts a daemon, a child in a new session and, as root, a child under `su`. Then runs the command in the file `end`.
 ///
-/// Without the trap, bash ignores an INT that arrives just as `sleep` exits normally.
+/// bash can lose an INT that arrives just as a foreground child exits, hence the trap and `wait`.
 const DEPLOY: &str = "trap 'trap - INT; kill -INT $$' INT
     chmod 777 .
     setsid -f sh step daemon
     test $(id -u) != 0 || su -s /bin/sh nobody -c 'sh step su; true' &
     setsid sh step child &
     echo up > job
-    until test -s end; do sleep 0.05; done; . ./end";
+    until test -s end; do sleep 0.05 & wait $!; done; . ./end";
 
 /// Returns whether the daemon, the child and the child under `su` are alive after the job has ended.
 async fn survivors(is_nested: bool, end: End) -> [bool; 3] {

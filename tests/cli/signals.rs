@@ -22,11 +22,12 @@ async fn forwarded_signals_reach_command_and_its_children() {
     let servers = [Server::start()];
     for (signal, name) in ALL {
         let workdir = WorkDir::new();
+        // bash can lose an INT that arrives just as a foreground child exits, hence `wait $!`.
         let script = format!(
             "listen() {{ trap \"echo {name} > $1.heard; exit $2\" {name}; echo up > $1.up
-               while :; do sleep 0.02; done; }}
+               while :; do sleep 0.02 & wait $!; done; }}
              listen child 0 & trap 'wait; echo {name} > parent.heard; exit 5' {name}; echo up > parent.up
-             while :; do sleep 0.02; done"
+             while :; do sleep 0.02 & wait $!; done"
         );
         let mut command = redlatch(&servers, &["run", "k", "--", "bash", "-c", &script]);
         let running = Running::start(workdir.apply_to(&mut command));
