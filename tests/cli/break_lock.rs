@@ -84,8 +84,7 @@ async fn break_removes_key_kept_by_min_hold() {
 #[tokio::test]
 async fn break_removes_done_marker_on_minority() {
     let servers = Server::start_many(3);
-    run_on(&servers, &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
-    servers[1..].iter().for_each(|server| server.del("k"));
+    run_on(&servers[..1], &["run", "--once", "1h", "k", "--", "true"]).await.assert_code(0);
     run_on(&servers, &["inspect", "k"]).await.assert_code(1);
     run_on(&servers, &["break", "--yes", "k"])
         .await
@@ -209,8 +208,7 @@ async fn break_with_holder_removes_only_marks_of_that_holder() {
         break_as(&servers, "anna", "k").await.assert_code(0);
         run_on(&servers, &["inspect", "k"]).await.assert_code(1);
     }
-    run_on(&servers, &["run", "--once", "1h", "--holder", "anna", "m", "true"]).await;
-    servers[1..].iter().for_each(|server| server.del("m"));
+    run_on(&servers[..1], &["run", "--once", "1h", "--holder", "anna", "m", "true"]).await;
     break_as(&servers, "bert", "m").await.assert_code(75);
     assert!(servers[0].get("m").is_some(), "the mark on a minority stays");
 }

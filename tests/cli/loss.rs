@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use crate::process::{Finished, Running, redlatch, redlatch_with_timeout};
-use crate::support::Server;
+use crate::support::{Server, eventually};
 use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(6);
@@ -95,6 +95,8 @@ async fn job_is_killed_before_key_expires_when_renewal_is_denied() {
 async fn job_is_killed_when_key_is_deleted() {
     let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
     let running = start_job_ignoring_term(&workdir, &servers, &[]).await;
+    let is_on_all = async || servers.iter().all(|server| server.get("k").is_some());
+    eventually("the slowest server has the key too", is_on_all).await;
     let end = expiry(&servers[0]) + TTL; // renewed at most once more
     servers[..2].iter().for_each(|server| server.del("k"));
     assert_lost(&running.finish().await, "taken");
