@@ -77,11 +77,11 @@ async fn password_is_stripped_of_bom_quotes_and_white_space() {
 async fn password_timeout_kills_command_and_its_children() {
     let ((_server, url), workdir) = (server_with_password(), WorkDir::new());
     let password_command = "echo hunter2; sleep 600 & echo $! > sleeper; wait";
-    let args = ["--password-timeout", "300ms", "--outage-patience", "0s", "run", "k", "true"];
+    let args = ["--password-timeout", "3s", "--outage-patience", "0s", "run", "k", "true"];
     let mut command = with_password_command(password_command, &url, &args);
     workdir.apply_to(&mut command);
     let ended = run(command).await;
-    ended.assert_code(69).assert_stderr("password command `echo` took longer than 300 ms");
+    ended.assert_code(69).assert_stderr("password command `echo` took longer than 3 s");
     assert!(!ended.err.contains("hunter2"), "{ended:?}");
     workdir.wait_for_exit("sleeper").await;
 }

@@ -24,6 +24,7 @@ impl Session {
         let mut command = Command::new("script");
         command.args(["-qec", &line, "/dev/null"]).env("REDLATCH_NODES", server.url());
         command
+            .env("REDLATCH_NODE_TIMEOUT", "10s")
             .env("TERM", "xterm")
             .env("SHELL", "/bin/bash")
             .stdin(Stdio::piped())
