@@ -18,7 +18,7 @@ const ESCAPES: &[&str] = &[
     "(ulimit -Sx hard; timeout 60 sh step job); true",
     "$TOOL --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true",
     "setsid sh step job & wait",
-    "setsid sh -c '(ulimit -Sx hard; sh step job &); sh step main' & wait",
+    "setsid bash -c '(ulimit -Sx hard; sh step job &); sh step main' & wait",
 ];
 
 /// Ignores TERM, appends its ID to the file `$1`, runs `$2`, and lives as long as the test's directory.
