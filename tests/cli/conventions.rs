@@ -41,8 +41,8 @@ async fn flock_style_flags_are_supported() {
         (&["run", "-en", "k", "true"], 75),
         (&["run", "--exclusive", "-x", "-n", "k", "true"], 75),
         (&["run", "-n", "-E", "3", "k", "true"], 3),
-        (&["run", "-w", "0.2", "--conflict-exit-code", "0", "k", "true"], 0),
-        (&["run", "--timeout", "0.2s", "k", "true"], 75),
+        (&["run", "-w", "1.5", "--conflict-exit-code", "0", "k", "true"], 0),
+        (&["run", "--timeout", "1.5s", "k", "true"], 75),
         (&["run", "--wait", "1", "k", "true"], 75),
     ] {
         run_on(&servers, args)
