@@ -20,9 +20,8 @@ enum End {
 
 /// Starts a daemon, a child in a new session and, as root, a child under `su`. Then runs the command in the file `end`.
 ///
-/// bash can lose an INT that arrives just as a foreground child exits, hence the trap and `wait`.
-const DEPLOY: &str = "trap 'trap - INT; kill -INT $$' INT
-    chmod 777 .
+/// bash can lose an INT that arrives just as a foreground child exits, hence `wait $!`.
+const DEPLOY: &str = "chmod 777 .
     setsid -f sh step daemon
     test $(id -u) != 0 || su -s /bin/sh nobody -c 'sh step su; true' &
     setsid sh step child &
