@@ -283,7 +283,7 @@ async fn break_with_holder_spares_lock_that_changes_hands_during_prompt() {
         run_on(&servers, &args).await.assert_code(0);
     };
     keep("anna").await;
-    let line = "redlatch --node-timeout 10s break --holder anna k; exit $?";
+    let line = "redlatch break --holder anna k; exit $?";
     let mut session = crate::terminal::Session::start(&servers[0], line);
     session.wait_for_output("[y/N] ").await;
     servers[0].del("k");

@@ -295,7 +295,7 @@ async fn break_needs_confirmation_and_terminates_commands_of_readers() {
 async fn break_spares_readers_that_join_during_prompt() {
     for servers in SERVER_COUNTS.map(Server::start_many) {
         let urls = servers.iter().map(Server::url).collect::<Vec<_>>().join(",");
-        let line = format!("redlatch --nodes {urls} --node-timeout 10s break k; exit $?");
+        let line = format!("redlatch --nodes {urls} break k; exit $?");
         let secret = OwnerToken::random();
         for (at_answer, result, code) in [
             (&[("anna", 600), ("bert", 900)][..], "broke k, shared by 1 reader: anna", 0),
