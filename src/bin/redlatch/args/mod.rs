@@ -158,7 +158,8 @@ pub(crate) enum Task {
     ///
     /// Iterates over the keys of all servers with SCAN, which does not block them, and shows the locks that a majority
     /// agrees on. The Redis user needs the ACL permissions +scan and +getrange. A lock of another library is shown if
-    /// its value is 32 hex digits, as with redis-py and npm redlock, or if redlatch has used the same key recently.
+    /// its value is 32 lowercase hex digits, as with redis-py and npm redlock, or if the key still has a fencing
+    /// counter, which by default stays for 24 hours after redlatch has used the key.
     ///
     /// With --watch, shows a live table until you press Ctrl-C: who holds each lock and since when, whether it is being
     /// renewed or when it expires, and how many processes are waiting for it or watching it.

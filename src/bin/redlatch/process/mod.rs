@@ -1,5 +1,6 @@
 //! Supervises a job: the user's command that runs under a lock, and the processes that it starts. Forwards signals to
-//! the job, lends it the terminal, and terminates it before the lock expires.
+//! the job, lends it the terminal, and terminates it before the lock expires. If the job is terminated while it has the
+//! terminal, the terminal's modes are restored.
 //!
 //! The *main process* is the one that redlatch spawns. A *grace period* is the time between TERM and KILL.
 
