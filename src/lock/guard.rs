@@ -181,6 +181,9 @@ impl LockGuard {
     }
 
     /// Whether you still hold the lock, according to the local clock.
+    ///
+    /// This sends no command. If the key has been deleted in Redis, only the next extend, renewal or
+    /// [`release`](Self::release) detects that.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.claim().status().validity().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()

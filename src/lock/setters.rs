@@ -162,11 +162,11 @@ macro_rules! setters {
         /// # let manager = LockManager::in_memory();
         /// let request = manager.lock("report").ttl(Duration::from_millis(200)).auto_renew();
         /// let guard = request.await?;
-        /// let was_held = tokio::task::spawn_blocking(move || {
+        /// let thread = tokio::task::spawn_blocking(move || {
         ///     sleep(Duration::from_millis(500)); // more than twice the TTL
-        ///     guard.is_valid()
+        ///     guard.blocking_release() // fails with `NotHeld` if the lock was lost
         /// });
-        /// assert!(was_held.await?);
+        /// thread.await??;
         /// # Ok(()) }
         /// ```
         ///

@@ -1,4 +1,4 @@
-//! Blocking work under a lock, when the async handler that started it is cancelled.
+//! Blocking work under a lock, when the async handler that started it is cancelled or the lock is lost.
 
 use std::sync::mpsc;
 
@@ -11,6 +11,7 @@ on_servers!(
     blocking_run_keeps_lock_when_handler_is_cancelled,
     guard_in_thread_keeps_lock_when_handler_is_cancelled,
     run_releases_lock_beside_thread_when_handler_is_cancelled,
+    release_in_thread_reports_key_deleted_between_renewals,
 );
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -63,7 +64,7 @@ async fn guard_in_thread_keeps_lock_when_handler_is_cancelled(fixture: Fixture) 
         let guard = request.acquire().await.unwrap();
         let work_and_release = move || {
             work();
-            drop(guard);
+            guard.blocking_release()
         };
         spawn_blocking(work_and_release).await
     };
@@ -80,4 +81,13 @@ async fn run_releases_lock_beside_thread_when_handler_is_cancelled(fixture: Fixt
     let end_of_work = cancel_during_work(&manager, handler).await;
     drop(manager.lock("k").try_acquire().await.unwrap());
     assert!(end_of_work.send(()).is_ok(), "the work has already ended");
+}
+
+async fn release_in_thread_reports_key_deleted_between_renewals(fixture: Fixture) {
+    let guard = fixture.manager().lock("k").ttl(LONG_TTL).auto_renew().await.unwrap();
+    fixture.wait_until_set("k").await;
+    fixture.delete("k", guard.owner_token()).await;
+    assert!(guard.is_valid());
+    let released = spawn_blocking(move || guard.blocking_release()).await.unwrap();
+    assert!(released.unwrap_err().is_not_held());
 }
