@@ -62,6 +62,7 @@ macro_rules! link_definitions {
             "[outage]: crate::guide::using#outages\n",
             "[payment]: crate::guide::recipes#a-payment\n",
             "[permissions]: crate::guide::operations#acl-permissions\n",
+            "[persistence]: crate::guide::operations#persistence\n",
             "[pool]: crate::guide::recipes#a-worker-pool-across-hosts\n",
             "[promise tests]: crate::guide::proofs#tests-of-the-promises\n",
             "[promises]: crate::guide::promises\n",
