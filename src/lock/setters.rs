@@ -164,7 +164,7 @@ macro_rules! setters {
         /// let guard = request.await?;
         /// let thread = tokio::task::spawn_blocking(move || {
         ///     sleep(Duration::from_millis(500)); // more than twice the TTL
-        ///     guard.blocking_release() // fails with `NotHeld` if the lock was lost
+        ///     guard.blocking_release() // fails with `NotHeld` if the key was gone
         /// });
         /// thread.await??;
         /// # Ok(()) }
