@@ -4,6 +4,9 @@ use std::{fmt::Write as _, time::Duration};
 
 use crate::types::token::{OwnerToken, READERS_PREFIX};
 
+/// The lock ID in a refusal by any list of readers.
+pub(crate) const READERS_LOCK_ID: &str = "readers";
+
 /// The readers of a shared lock on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReaderList {

@@ -60,9 +60,9 @@ use self::{
 /// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
 /// Seeds that once failed. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 21] = [
+const REGRESSION_SEEDS: [u64; 22] = [
     18, 35, 64, 157, 187, 262, 333, 649, 1253, 2081, 4548, 5625, 89067, 910_447, 911_661, 920_544,
-    1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805,
+    1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805, 2_710_496,
 ];
 
 #[test]

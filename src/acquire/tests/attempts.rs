@@ -133,3 +133,31 @@ async fn one_refusal_of_three_does_not_invalidate_ticket() {
     fixture.faults[1].down();
     assert!(fixture.manager.adopt(ticket).await.unwrap_err().is_unavailable());
 }
+
+/// Two readers have one vote each, and their undos publish no notice.
+#[tokio::test(start_paused = true)]
+async fn writer_with_turn_acquires_soon_after_failed_readers_undo_their_votes() {
+    let fixture = Fixture::new(3);
+    for node in 0..2 {
+        fixture.other_manager(&[node]).lock("k").shared().await.unwrap().forget();
+    }
+    let writer = tokio::spawn(fixture.manager.lock("k").acquire());
+    tokio::time::sleep(policy::precedence::MIN_WAIT + 20 * MILLI).await;
+    assert!(!writer.is_finished());
+    fixture.faults[..2].iter().for_each(|node| node.lose("k"));
+    let (result, millis) = timed(writer).await;
+    drop(result.unwrap().unwrap());
+    assert!(millis < 50, "the lock was free for {millis} ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writer_with_turn_backs_off_while_reader_holds_lock() {
+    let fixture = Fixture::new(3);
+    let reader = fixture.other_manager(&[0, 1, 2]);
+    let _held = reader.lock("k").shared().ttl(100 * SECOND).await.unwrap();
+    let mut writer = acquire(&fixture.manager, limits(Some(60 * SECOND)));
+    assert!(writer.run().await.is_err_and(|error| error.is_timeout()));
+    // The fallback poll alone makes about 30.
+    let attempts = writer.metrics.failed_attempts;
+    assert!((25..80).contains(&attempts), "{attempts} attempts");
+}

@@ -16,6 +16,7 @@ use crate::{
     protocol::Delivery,
     types::{
         attempt_id::AttemptId,
+        readers::READERS_LOCK_ID,
         token::{Mark, OwnerToken},
         validity::ceil_millis,
     },
@@ -377,7 +378,7 @@ impl Keyspace {
             expires_in: Some(*expiry - now),
             // Each node has its own list of readers, and all of them count as one lock.
             lock_id: if value.is_reader_list() {
-                "readers".to_owned()
+                READERS_LOCK_ID.to_owned()
             } else {
                 [value.as_str(), " ", &id.to_hex()].concat()
             },

@@ -8,7 +8,7 @@ use super::{Keyspace, LockTarget, StoredFence, refusal_without_holder};
 use crate::{
     claim::command::{Command, Conflict, Notice, Precedence, ReleaseReply, Response, TouchMode},
     types::{
-        readers::{Reader, ReaderList},
+        readers::{READERS_LOCK_ID, Reader, ReaderList},
         validity::ceil_millis,
     },
 };
@@ -32,7 +32,7 @@ impl OpenList {
     fn refuse_if_full(&self, now: Instant) -> Option<Response> {
         let is_full = self.others.to_value().as_str().len() > MAX_LIST_BYTES;
         let expires_in = self.created_at + self.others.last_end() - now;
-        is_full.then(|| refusal_without_holder(Conflict::Foreign, "readers", expires_in))
+        is_full.then(|| refusal_without_holder(Conflict::Foreign, READERS_LOCK_ID, expires_in))
     }
 }
 
