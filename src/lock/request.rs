@@ -204,7 +204,8 @@ impl LockRequest {
     /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
     /// after a random delay, so that one of them gets the lock. That adds up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
-    /// if the nodes that reply do not show it on a majority. A refused connection fails at once.
+    /// if the nodes that reply do not show it on a majority. Votes that are split among readers count as a holder. A
+    /// refused connection fails at once.
     ///
     /// An attempt whose connection closes is repeated within the same time. A refusal is then retried too, because the
     /// key may be that of the interrupted attempt. With a [chosen owner](Self::owner), only split votes are retried.

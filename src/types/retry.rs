@@ -27,8 +27,8 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 ///
 /// A waiter follows these delays only as a fallback: when it receives no release notices, or when the lock belongs to
 /// another library, which publishes none. Otherwise it sleeps until the lock is released or expires, and polls about
-/// every 2 seconds in case a notice was lost. It uses its own back-off during an outage, and while it competes with
-/// other processes for a lock that has just become free.
+/// every 2 seconds in case a notice was lost. It uses its own back-off during an outage, while it competes with
+/// other processes for a lock that has just become free, and while it is next in line behind readers on a quorum.
 ///
 /// With `max_retries`, the waiter does the same, and also makes an attempt at the end of each delay. Only those attempts
 /// count as retries, also in errors and metrics. So on a lock that stays busy, the request lasts for the sum of its

@@ -1,4 +1,7 @@
 //! Reads the state of many locks at once, without acquiring any.
+//!
+//! A scan does not compare the values on different nodes, so split votes look like a held lock. If all those attempts fail
+//! and none is retried with success, no notice follows, and a waiter finds the free lock only at its next poll.
 
 use std::{error::Error as _, sync::Arc};
 
