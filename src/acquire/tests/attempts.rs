@@ -141,12 +141,12 @@ async fn writer_with_turn_acquires_soon_after_failed_readers_undo_their_votes() 
     for node in 0..2 {
         fixture.other_manager(&[node]).lock("k").shared().await.unwrap().forget();
     }
-    let writer = tokio::spawn(fixture.manager.lock("k").acquire());
-    tokio::time::sleep(policy::precedence::MIN_WAIT + 20 * MILLI).await;
-    assert!(!writer.is_finished());
+    let mut writer = Box::pin(fixture.manager.lock("k").acquire());
+    let until_undo = policy::precedence::MIN_WAIT + 20 * MILLI;
+    assert!(tokio::time::timeout(until_undo, &mut writer).await.is_err());
     fixture.faults[..2].iter().for_each(|node| node.lose("k"));
     let (result, millis) = timed(writer).await;
-    drop(result.unwrap().unwrap());
+    drop(result.unwrap());
     assert!(millis < 50, "the lock was free for {millis} ms");
 }
 
