@@ -1,7 +1,7 @@
 //! Reads the state of many locks at once, without acquiring any.
 //!
-//! A scan does not compare the values on different nodes, so split votes look like a held lock. If all those attempts fail
-//! and none is retried with success, no notice follows, and a waiter finds the free lock only at its next poll.
+//! A scan does not compare the values on different nodes, so split votes look like a held lock. Failed attempts release
+//! their votes without a notice, so a waiter may find the free lock only at its next poll.
 
 use std::{error::Error as _, sync::Arc};
 
