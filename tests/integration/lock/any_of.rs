@@ -403,3 +403,23 @@ async fn semaphore_reports_permanent_failure_for_any_permit_count() {
         assert!(error.is_unavailable(), "{permits}: {error}");
     }
 }
+
+/// Concurrent requests for one semaphore share their keys, which differ with the fencing mode.
+#[tokio::test(start_paused = true)]
+async fn fenced_and_unfenced_waiters_for_one_semaphore_keep_their_modes_in_memory() {
+    for unfenced_first in [true, false] {
+        let manager = LockManager::in_memory();
+        let held = manager.semaphore("pool", 1).await.unwrap();
+        let mut waiters = JoinSet::new();
+        for is_unfenced in [unfenced_first, !unfenced_first] {
+            let request = manager.semaphore("pool", 1);
+            let request = if is_unfenced { request.unfenced() } else { request };
+            waiters.spawn(async move {
+                assert_eq!(request.await.unwrap().fencing_token().is_none(), is_unfenced);
+            });
+            yield_now().await;
+        }
+        drop(held);
+        waiters.join_all().await;
+    }
+}
