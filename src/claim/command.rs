@@ -158,7 +158,7 @@ impl Command {
     /// Whether the command only records on the node that the attempt has succeeded ("marks the lock as held"), which
     /// allows other requests of the same owner to share the lock. Such a command may still be sent after
     /// `Claim::forget`.
-    pub(super) const fn is_mark_held_command(self) -> bool {
+    pub(crate) const fn is_mark_held_command(self) -> bool {
         matches!(self, Self::Touch { ttl: None, mode: TouchMode::Extend, .. })
     }
 }

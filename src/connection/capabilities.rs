@@ -31,6 +31,8 @@ impl Capabilities {
             Command::Release { .. } if !self.release_scripts_loaded[usize::from(key.is_shared)] => {
                 Encoding::Eval
             }
+            // Nor may the inspection of a join overtake the command that marks the lock as held.
+            _ if command.is_mark_held_command() => Encoding::Eval,
             _ => Encoding::EvalSha,
         }
     }
