@@ -212,6 +212,11 @@ fn progress_waits_are_bounded_for_writer_with_limited_retries() {
 }
 
 #[test]
+fn progress_waits_end_in_order_of_arrival() {
+    simulate(Kind::Progress(Scenario::Order));
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     use Kind::{
         Amnesia, Busy, Calm, Cluster, Drift, Elections, Joining, Jumps, Leases, Leftovers, Once,

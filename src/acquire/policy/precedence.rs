@@ -20,9 +20,11 @@ use crate::claim::command::Precedence;
 
 /// How long a request waits before it requests the turn.
 pub(in crate::acquire) const MIN_WAIT: Duration = Duration::from_millis(100);
+/// How long the nodes keep the turn once the lock is free.
+pub(super) const TURN_GRACE: Duration = Duration::from_millis(300);
 /// The shortest delay of a waiter that has the turn but gets no notices.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(5);
-/// The longest such delay. The nodes keep the turn for only 300 ms once the lock is free.
+/// The longest such delay, which is less than [`TURN_GRACE`].
 const MAX_POLL_DELAY: Duration = Duration::from_millis(200);
 
 /// What a waiter knows about its turn.

@@ -345,3 +345,34 @@ async fn full_server_refuses_lock_to_waiter_with_turn() {
     assert!(with_timeout(waiter).await.unwrap().unwrap_err().is_unavailable());
     assert_eq!(server.get("k"), None);
 }
+
+/// Nothing changes for these readers until the writer gets the lock, so they only poll.
+#[tokio::test(start_paused = true)]
+async fn reader_behind_waiting_writer_makes_few_attempts_in_memory() {
+    let (trace, fixture) = (Trace::start(), Fixture::in_memory(1));
+    let _holder = fixture.manager().lock("k").shared().await.unwrap();
+    let _writer = tokio::spawn(fixture.manager().lock("k").acquire());
+    sleep(millis(250)).await;
+    let reader = fixture.manager().lock("k").shared().label("reader").wait_timeout(secs(10));
+    assert!(reader.await.unwrap_err().is_timeout());
+    let attempts = trace.spans_named("acquire").into_iter();
+    let count = attempts.filter(|span| span.fields.contains_key("label")).count();
+    assert!((2..=9).contains(&count), "{count} attempts");
+}
+
+/// The older waiter is no longer polled, so it neither takes the lock nor gives up its turn.
+#[tokio::test(start_paused = true)]
+async fn waiter_behind_crashed_waiter_makes_few_attempts_in_memory() {
+    let (trace, fixture) = (Trace::start(), Fixture::in_memory(1));
+    let holder = fixture.manager().lock("k").await.unwrap();
+    let mut crashed = Box::pin(fixture.manager().lock("k").acquire());
+    tokio::time::timeout(millis(250), &mut crashed).await.unwrap_err();
+    let waiter = tokio::spawn(fixture.manager().lock("k").acquire());
+    sleep(millis(250)).await;
+    let (released_at, attempts_before) = (Instant::now(), trace.spans_named("acquire").len());
+    holder.release().await.unwrap();
+    let _guard = waiter.await.unwrap().unwrap();
+    let attempts = trace.spans_named("acquire").len() - attempts_before;
+    assert!((millis(300)..millis(320)).contains(&released_at.elapsed()));
+    assert!(attempts <= 20, "{attempts} attempts");
+}

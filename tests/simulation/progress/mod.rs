@@ -1,6 +1,6 @@
 //! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), a waiter is
-//! served in time ([`waiting`], [`waiting_readers`]), an ended lock is removed ([`cleanup`]), and no call reports a false
-//! outage ([`availability`]).
+//! served in time ([`waiting`], [`waiting_readers`]) and in [`order`], an ended lock is removed ([`cleanup`]), and no call
+//! reports a false outage ([`availability`]).
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
@@ -13,6 +13,7 @@ mod availability;
 mod cleanup;
 mod deployment;
 mod observations;
+mod order;
 mod subject;
 mod survival;
 mod waiting;
@@ -56,10 +57,12 @@ pub(super) enum Scenario {
     ManyReaders,
     /// A writer with few retries and long delays waits behind overlapping readers.
     LimitedRetries,
+    /// Hosts begin to wait one after another, behind a long hold.
+    Order,
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
@@ -72,12 +75,17 @@ impl Scenario {
         Self::FixedRate,
         Self::ManyReaders,
         Self::LimitedRetries,
+        Self::Order,
     ];
 
     pub(super) const fn checks_waits(self) -> bool {
         matches!(
             self,
-            Self::ClosedLoop | Self::FixedRate | Self::ManyReaders | Self::LimitedRetries
+            Self::ClosedLoop
+                | Self::FixedRate
+                | Self::ManyReaders
+                | Self::LimitedRetries
+                | Self::Order
         )
     }
 }
@@ -99,5 +107,6 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::ManyReaders if sim.rng.chance(10) => waiting_readers::release_to_queue(sim).await,
         Scenario::ManyReaders => waiting_readers::write_periodically(sim).await,
         Scenario::LimitedRetries => waiting_readers::write_with_limited_retries(sim).await,
+        Scenario::Order => order::queue_behind_holder(sim).await,
     }
 }
