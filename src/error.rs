@@ -430,7 +430,8 @@ impl Display for Causes<'_> {
 pub enum LossReason {
     /// The lock expired before it was extended.
     Expired,
-    /// The lock's key is gone or has another owner on so many nodes that no majority is left.
+    /// The lock's key is gone or has another owner on so many nodes that no majority is left, or another guard of the
+    /// lock has released it.
     Taken,
     /// The manager was closed.
     Closed,

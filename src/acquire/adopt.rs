@@ -12,6 +12,7 @@ use tracing::Span;
 use super::{failure::AttemptError, spec::LockSpec};
 use crate::{
     claim::{
+        ClaimState,
         command::{Command, Identity, KeyState, Response, TouchMode},
         options::{ClaimOptions, Origin},
         tally::RoundSummary,
@@ -128,10 +129,8 @@ async fn find_attempt_id(
 ///   after other guards have joined. The mark is only written together with a guard's final fencing token, so seeing it
 ///   on one node is enough. This check is skipped for a generated owner token, whose lock has no attempt ID and is
 ///   never marked: a caller that reuses such a token accepts the risk of joining an unfinished attempt.
-/// - This manager is releasing the lock, which ends it for every guard that shares it.
-fn can_join(engine: &Engine, key: &Key, owner: &OwnerToken, existing: &ExistingLock) -> bool {
-    let ExistingLock { token, attempt_id: id, is_held } = *existing;
-    token > 0 && (is_held || id.is_empty()) && !engine.registry.is_being_released(key, owner, id)
+const fn can_join(existing: &ExistingLock) -> bool {
+    existing.token > 0 && (existing.is_held || existing.attempt_id.is_empty())
 }
 
 /// Joins and extends the lock that `owner` already holds. Returns `None` if there is no lock that can be joined.
@@ -142,7 +141,7 @@ pub(super) async fn join(
     deadline: Option<Instant>,
 ) -> Result<Option<ClaimGuard>, AttemptError> {
     let existing = match find_existing_lock(engine, &spec.key, owner, deadline).await {
-        Ok(existing) => existing.filter(|existing| can_join(engine, &spec.key, owner, existing)),
+        Ok(existing) => existing.filter(can_join),
         Err(error) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
             return Err(error.into());
         }
@@ -210,6 +209,9 @@ async fn adopt(
     let engine = claim_guard.engine();
     let claim = claim_guard.claim();
     let quorum = &engine.quorum;
+    if !engine.registry.begin_adoption(claim) {
+        return Err(Error::not_held(claim.key()));
+    }
     let sent_at = clock::now();
     claim.raise_max_expiry(sent_at, grant.ttl);
     let command =
@@ -229,6 +231,8 @@ async fn adopt(
         return Err(summary.into_error(claim.key()));
     }
     if let Err(error) = claim_guard.hold(grant, caller_span) {
+        let is_ended = claim.read(ClaimState::is_ended_locally);
+        let error = if is_ended { Error::not_held(claim.key()) } else { error };
         claim_guard.disarm();
         return Err(error);
     }
@@ -255,27 +259,36 @@ mod tests {
         assert!(largest_matching_group(&[]).is_empty());
     }
 
-    #[tokio::test]
-    async fn can_join_requires_held_lock_that_is_not_being_released() {
-        let manager = LockManager::in_memory();
-        let guard = manager.lock("k").await.unwrap();
-        let Identity { key, owner, .. } = &guard.claim().identity;
-        let can_join = |token, id, is_held| {
-            can_join(manager.engine(), key, owner, &ExistingLock { token, attempt_id: id, is_held })
-        };
+    #[test]
+    fn can_join_requires_counter_and_held_mark() {
+        let can_join =
+            |token, attempt_id, is_held| can_join(&ExistingLock { token, attempt_id, is_held });
         let id = AttemptId::random();
         assert!(can_join(1, id, true) && can_join(1, AttemptId::EMPTY, false));
         assert!(!can_join(0, id, true) && !can_join(0, AttemptId::EMPTY, false));
         assert!(!can_join(1, id, false));
-        // A lock that is being released must not be joined.
-        let id = guard.claim().identity.attempt_id;
-        assert!(can_join(1, id, true));
-        guard.claim().withdraw();
-        assert!(!can_join(1, id, true) && can_join(1, AttemptId::random(), true));
-        let existing = ExistingLock { token: 1, attempt_id: id, is_held: true };
+    }
+
+    #[tokio::test]
+    async fn adoption_is_refused_only_for_lock_that_is_being_released() {
+        let manager = LockManager::in_memory();
+        let guard = manager.lock("k").await.unwrap();
         let other = manager.lock("other").await.unwrap();
-        let other = &other.claim().identity.key;
-        assert!(super::can_join(manager.engine(), other, owner, &existing));
+        let Identity { key, owner, attempt_id } = &guard.claim().identity;
+        let engine = manager.engine();
+        let may_adopt = |key: &Arc<Key>, id| {
+            let options = ClaimOptions::new(Origin::Adopted, None, None);
+            let adoption = engine.register_claim(key.clone(), owner.clone(), id, options).unwrap();
+            engine.registry.begin_adoption(adoption.claim())
+        };
+        assert!(may_adopt(key, *attempt_id) && guard.is_valid());
+        let owner_release = engine.registry.begin_owner_release(&guard.claim().identity);
+        assert!(!may_adopt(key, *attempt_id));
+        drop(owner_release);
+        assert!(may_adopt(key, *attempt_id));
+        guard.claim().withdraw();
+        assert!(!may_adopt(key, *attempt_id) && may_adopt(key, AttemptId::random()));
+        assert!(may_adopt(&other.claim().identity.key, *attempt_id));
     }
 
     #[tokio::test]

@@ -35,6 +35,7 @@ mod heal;
 pub(crate) mod lease;
 mod node_state;
 pub(crate) mod options;
+mod other_guards;
 pub(crate) mod refusal;
 pub(crate) mod release;
 mod renewal_failures;
@@ -52,6 +53,7 @@ use std::{
 };
 
 use tokio::{sync::Notify, task::coop::cooperative};
+use tracing::Span;
 
 use self::{
     command::{Command, ConnectionId, Identity, Outcome, Request, TouchMode},
@@ -150,7 +152,10 @@ impl Claim {
         let mut inner = lock(&self.inner);
         let was_lost = inner.state.loss().is_some();
         let result = update(&mut inner);
-        if !was_lost && let Some(reason) = inner.state.loss() {
+        if !was_lost
+            && inner.state.counts_loss()
+            && let Some(reason) = inner.state.loss()
+        {
             metrics::record_lost(self.label, reason);
         }
         result
@@ -295,32 +300,49 @@ impl Claim {
         wakeups.wake(self);
     }
 
-    /// Records that the loss, if one has been found, is being returned to the caller. `on_renewal` is still notified.
+    /// See [`ClaimState::end_locally`].
+    pub(crate) fn end_locally(&self) -> bool {
+        let mut is_ended = false;
+        let wakeups = self.update_for_waiters(|state, now| {
+            is_ended = state.end_locally(now);
+            Changes { deadline_changed: is_ended, ..Changes::default() }
+        });
+        wakeups.wake(self);
+        is_ended
+    }
+
+    /// Records that the loss, if one has been found, is being returned to the caller.
     pub(crate) fn mark_loss_returned(&self) {
         if self.read(ClaimState::loss).is_some() {
-            self.reports.set_warns_on_drop(false);
+            self.reports.on_loss_returned();
         }
     }
 
     // Withdrawing and releasing
 
-    /// See [`ClaimState::withdraw`]. Idempotent.
-    pub(crate) fn withdraw(&self) {
+    /// See [`ClaimState::withdraw`]. Idempotent. Returns the lock's span, which ends when the caller drops it.
+    pub(crate) fn withdraw(&self) -> Span {
         let withdraw =
             |state: &mut ClaimState, now| state.release.is_none().then(|| state.withdraw(now));
-        let Some(hold_end) = self.update(withdraw) else { return };
-        self.reports.on_withdrawn(self.key(), self.label, hold_end);
+        let Some(hold_end) = self.update(withdraw) else { return Span::none() };
+        let span = self.reports.on_withdrawn(self.key(), self.label, hold_end);
         self.changed.notify_waiters();
+        span
     }
 
     /// Withdraws the claim without a release, so the key stays. The touch that marks the lock as held may still be sent.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn forget(&self) -> Span {
         lock(&self.inner).state.is_forgotten = true;
-        self.withdraw();
+        self.withdraw()
     }
 
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.read(|state| state.release.is_some())
+    }
+
+    /// See [`ClaimState::defer_release_if_blocked`].
+    pub(crate) fn defer_release_if_blocked(&self) -> bool {
+        lock(&self.inner).state.defer_release_if_blocked()
     }
 
     /// See [`ClaimState::release_command`].

@@ -1,7 +1,7 @@
 //! What has been logged or returned to the caller about a claim, so that each event is reported once.
 //!
-//! A loss is *reported* once it has been logged or returned to the caller. Dropping a guard with an unreported loss logs
-//! a warning.
+//! The loss of a renewed lock is always logged. That of any other lock is logged only if its guard is dropped before a
+//! call has returned the loss.
 
 use std::{mem, sync::Mutex};
 
@@ -32,8 +32,11 @@ struct ReportState {
     span: Option<Span>,
     /// Set while renewals are failing. Boxed because that is rare.
     renewal_failures: Option<Box<RenewalFailures>>,
-    /// Whether the loss was reported to `on_renewal` and the log.
-    is_loss_emitted: bool,
+    is_loss_logged: bool,
+    /// The loss that has been logged, until it is passed to `on_renewal`.
+    loss_for_callback: Option<LossReason>,
+    /// Whether a call has returned the loss to the caller.
+    is_loss_returned: bool,
     /// Whether dropping the guard after a loss logs a warning. True while the caller has the guard and no call has
     /// returned the loss to the caller.
     warns_on_drop: bool,
@@ -63,29 +66,46 @@ impl Reports {
         }
     }
 
-    /// Logs the end of the lock, if it was held, and closes its span.
-    pub(super) fn on_withdrawn(&self, key: &str, label: Label, hold_end: Option<HoldEnd>) {
+    /// Logs the end of the lock, if it was held, and takes its span.
+    pub(super) fn on_withdrawn(&self, key: &str, label: Label, hold_end: Option<HoldEnd>) -> Span {
         let span = lock(&self.0).span.take().unwrap_or_else(Span::none);
-        let Some(HoldEnd { held_for, was_valid, is_forgotten }) = hold_end else { return };
+        let Some(HoldEnd { held_for, was_valid, is_forgotten }) = hold_end else { return span };
         metrics::record_hold_ended(label, held_for);
         if !is_forgotten {
             tracing::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
         }
+        span
     }
 
     // Losses
 
-    /// Returns the reason for the loss, to be reported to `on_renewal` and the log. Later calls return `None`.
+    /// Returns the reason for the loss, for the caller to log. Later calls return `None`.
     pub(crate) fn take_loss_event(&self, status: Status) -> Option<LossReason> {
         let reason = status.loss()?;
-        (!mem::replace(&mut lock(&self.0).is_loss_emitted, true)).then_some(reason)
+        let mut state = lock(&self.0);
+        if mem::replace(&mut state.is_loss_logged, true) {
+            return None;
+        }
+        state.loss_for_callback = Some(reason);
+        Some(reason)
     }
 
-    /// Like `take_loss_event`, but only for a loss about which dropping the guard must warn.
-    pub(crate) fn take_unreported_loss(&self, status: Status) -> Option<LossReason> {
-        status.loss().filter(|reason| *reason != LossReason::Closed)?;
-        let warns_on_drop = lock(&self.0).warns_on_drop;
-        warns_on_drop.then(|| self.take_loss_event(status))?
+    /// Returns the loss that `take_loss_event` has returned, for `on_renewal`. Later calls return `None`.
+    pub(crate) fn take_loss_for_callback(&self) -> Option<LossReason> {
+        lock(&self.0).loss_for_callback.take()
+    }
+
+    pub(crate) fn on_loss_returned(&self) {
+        let mut state = lock(&self.0);
+        (state.is_loss_returned, state.warns_on_drop) = (true, false);
+    }
+
+    pub(crate) fn is_loss_returned(&self) -> bool {
+        lock(&self.0).is_loss_returned
+    }
+
+    pub(crate) fn warns_on_drop(&self) -> bool {
+        lock(&self.0).warns_on_drop
     }
 
     /// Sets whether dropping the guard after a loss logs a warning.
@@ -95,7 +115,7 @@ impl Reports {
 
     pub(crate) fn is_loss_reported(&self, status: Status) -> bool {
         let state = lock(&self.0);
-        status.loss().is_some() && (state.is_loss_emitted || !state.warns_on_drop)
+        status.loss().is_some() && (state.is_loss_logged || !state.warns_on_drop)
     }
 
     // Renewal failures

@@ -61,6 +61,8 @@ struct ScheduleState {
     mode: RenewalMode,
     renewal_timer: RenewalTimer,
     has_deadline_timer: bool,
+    /// Whether the background task has begun a renewal that has no result yet.
+    is_renewal_pending: bool,
     /// Whether `max_hold` has ended automatic renewal, which is permanent.
     has_reached_max_hold: bool,
 }
@@ -79,6 +81,7 @@ impl Schedule {
             mode: if is_automatic { RenewalMode::On } else { RenewalMode::Off },
             renewal_timer: RenewalTimer::Unset,
             has_deadline_timer: false,
+            is_renewal_pending: false,
             has_reached_max_hold: false,
         };
         Self { config: config.map(OnceLock::from).unwrap_or_default(), state: Mutex::new(state) }
@@ -141,6 +144,7 @@ impl Schedule {
         let is_stopped = state.mode == RenewalMode::Stopped;
         if is_stopped {
             state.renewal_timer = RenewalTimer::Unset;
+            state.is_renewal_pending = false;
         }
         is_stopped
     }
@@ -153,8 +157,17 @@ impl Schedule {
         if is_needed {
             state.renewal_timer = RenewalTimer::Requested;
             state.has_deadline_timer = false;
+            state.is_renewal_pending = false;
         }
         is_needed
+    }
+
+    pub(crate) fn is_renewal_pending(&self) -> bool {
+        lock(&self.state).is_renewal_pending
+    }
+
+    pub(crate) fn set_renewal_pending(&self, is_pending: bool) {
+        lock(&self.state).is_renewal_pending = is_pending;
     }
 
     pub(crate) fn has_reached_max_hold(&self) -> bool {

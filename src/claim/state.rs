@@ -1,8 +1,8 @@
 //! The safety record of a claim: what was sent to each node, what each has replied, and the lease that follows from that.
 //!
 //! [`ClaimState`] does no I/O, reads no clock, and neither logs nor records metrics. Each method is one decision, which
-//! [`Claim`](super::Claim) runs under its mutex. `heal.rs` and `release.rs` add the methods for healing and for the
-//! rounds of a release, and `tally.rs` read-only queries.
+//! [`Claim`](super::Claim) runs under its mutex. `heal.rs`, `release.rs` and `other_guards.rs` add the methods for
+//! their subjects, and `tally.rs` read-only queries.
 //!
 //! # Why this is correct
 //!
@@ -42,6 +42,7 @@ use super::{
     lease::{Lease, Status},
     node_state::{LastReply, NO_ROUND, NodeState, ReleaseState},
     options::Origin,
+    other_guards::OtherGuards,
     release::{Release, ReleaseProgress},
 };
 use crate::{
@@ -81,6 +82,7 @@ pub(crate) struct ClaimState {
     pub(super) is_forgotten: bool,
     /// Whether another guard that shares the lock has released it.
     pub(super) released_by_other_guard: bool,
+    pub(crate) other_guards: OtherGuards,
     /// Whether a task is healing the lock.
     pub(super) is_healing: bool,
     /// Whether the release has ended, so that it is not sent again.
@@ -126,6 +128,7 @@ impl ClaimState {
             attempt_failed: false,
             is_forgotten: false,
             released_by_other_guard: false,
+            other_guards: OtherGuards::default(),
             is_healing: false,
             is_finished: false,
         }
@@ -381,6 +384,9 @@ impl ClaimState {
     pub(super) fn try_hold(&mut self, token: u64, ttl: Duration, now: LeaseInstant) -> bool {
         debug_assert!(self.lease.is_none(), "a claim has at most one lease");
         debug_assert!(self.release.is_none(), "a withdrawn claim never becomes a lock");
+        if self.is_ended_locally() {
+            return false;
+        }
         // A vote needs exactly this fencing token, because another guard that shares the lock may have released it on
         // that node.
         if self.has_chosen_owner {
@@ -444,6 +450,12 @@ impl ClaimState {
         self.lease.as_ref().filter(|lease| !lease.was_withdrawn_before_loss)?.loss_reason
     }
 
+    /// Whether the claim has a loss that counts in the metrics as soon as it is found. If this manager has ended the lock
+    /// itself, the loss counts only if it is logged.
+    pub(crate) fn counts_loss(&self) -> bool {
+        self.loss().is_some() && !self.is_ended_locally()
+    }
+
     /// See [`Lease::check_expiry`].
     fn check_expiry(&mut self, now: LeaseInstant) -> Option<LossReason> {
         self.lease.as_mut()?.check_expiry(now)
@@ -484,6 +496,11 @@ impl ClaimState {
         Some(HoldEnd { held_for, was_valid, is_forgotten: self.is_forgotten })
     }
 
+    /// Whether the claim is withdrawn and deletes its keys.
+    pub(crate) fn is_releasing(&self) -> bool {
+        self.release.is_some() && self.is_responsible_for_keys() && !self.is_forgotten
+    }
+
     /// Whether the claim may delete its keys. A failed adoption must not, because another guard may hold the lock.
     fn is_responsible_for_keys(&self) -> bool {
         self.lease.is_some() || self.origin == Origin::Acquired
@@ -494,8 +511,6 @@ impl ClaimState {
     /// By safety rules 3 and 7, this is false for any node with an acquire or touch in flight: the withdrawal took
     /// every earlier command into account, and `begin_send` refuses later ones.
     fn skips_release_on(&self, node: usize) -> bool {
-        let must_clean_up =
-            self.release.is_some() && self.is_responsible_for_keys() && !self.is_forgotten;
-        must_clean_up && self.node_states[node].release == ReleaseState::NotNeeded
+        self.is_releasing() && self.node_states[node].release == ReleaseState::NotNeeded
     }
 }

@@ -2,17 +2,28 @@
 //!
 //! The attempt's future owns the `ClaimGuard` first, and the public `LockGuard` takes it over on success. Dropping
 //! either sends a release to every node that was sent a command and has not refused the lock. The release is queued
-//! behind the earlier commands, so a cancelled acquire leaves no key behind.
+//! behind the earlier commands, so a cancelled acquire leaves no key behind. `registry/other_guards.rs` has the rules for
+//! a lock with several guards.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{runtime::Handle, time::Instant};
 use tracing::Span;
 
-use super::{Engine, events::warn_unreported_loss, heal};
+use super::{
+    Engine,
+    events::{log_loss_if_renewed, log_loss_on_drop},
+    heal,
+};
 use crate::{
-    claim::{Claim, ClaimState, command::Identity, options::ClaimOptions, wait::Condition},
-    error::{Error, Result},
+    claim::{
+        Claim, ClaimState,
+        command::Identity,
+        lease::Status,
+        options::{ClaimOptions, Origin},
+        wait::Condition,
+    },
+    error::{Error, LossReason, Result},
     rt::clock::{self, LeaseInstant},
     targets,
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
@@ -56,20 +67,39 @@ impl Engine {
         Ok(claim_guard)
     }
 
-    /// Withdraws a claim (marks it as given up) and sends its release, whether or not the lock was ever held.
+    /// Withdraws a claim (marks it as given up) and sends its release, whether or not the lock was ever held. Returns the
+    /// lock's span.
     ///
     /// Safety rules 1, 7 and 8 (docs/proofs.md): after the withdrawal, no command that could set the key is sent for
     /// this claim, and any later command of this manager is queued behind the release.
-    fn release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        claim.withdraw();
-        self.registry.release(claim);
-        if self.is_task_running() || self.registry.is_idle() {
-            return;
+    fn release(self: &Arc<Self>, claim: &Arc<Claim>) -> Span {
+        let span = claim.withdraw();
+        let ended_claims = self.registry.end_other_claims(claim);
+        if !claim.defer_release_if_blocked() {
+            self.registry.release(claim);
         }
-        // The release may need retries, which the background task sends.
-        self.ensure_task();
-        if !self.is_task_running() {
-            self.warn_no_runtime(claim);
+        drop(ended_claims);
+        if !self.is_task_running() && !self.registry.is_idle() {
+            // The release may need retries, which the background task sends.
+            self.ensure_task();
+            if !self.is_task_running() {
+                self.warn_no_runtime(claim);
+            }
+        }
+        span
+    }
+
+    /// Withdraws a claim without a release. Returns the lock's span.
+    fn forget(&self, claim: &Arc<Claim>) -> Span {
+        let span = claim.forget();
+        self.registry.settle_forgotten(claim);
+        span
+    }
+
+    /// Reports the loss in `status` for a renewed lock whose guard has ended, unless it has been reported.
+    fn report_loss(&self, claim: &Arc<Claim>, status: Status) {
+        if log_loss_if_renewed(claim, status) {
+            self.send_to_task(claim);
         }
     }
 
@@ -100,7 +130,7 @@ impl ClaimGuard {
     }
 
     /// Turns a claim that a majority has granted into a held lock, and schedules its renewal. Fails if the lock's
-    /// validity has already run out or the manager is closed.
+    /// validity has already run out, or if this manager has ended the lock or is closed.
     pub(crate) fn hold(
         &self,
         Grant { token, ttl, started }: Grant,
@@ -118,6 +148,10 @@ impl ClaimGuard {
             label
         );
         claim.reports.set_span(span);
+        if claim.origin == Origin::Adopted {
+            let guard_number = self.engine.registry.next_id();
+            claim.update(|state, _| state.other_guards.guard_number = guard_number);
+        }
         if !claim.try_hold(token, ttl) {
             let key = claim.key().to_owned();
             let elapsed = clock::now() - started;
@@ -135,8 +169,7 @@ impl ClaimGuard {
     /// Gives up the claim without a release. The key stays until it expires or another guard releases it.
     pub(crate) fn disarm(mut self) {
         if let Some(claim) = self.claim.take() {
-            claim.forget();
-            self.engine.registry.settle_forgotten(&claim);
+            self.engine.forget(&claim).in_scope(|| self.engine.report_loss(&claim, claim.status()));
         }
     }
 
@@ -145,10 +178,10 @@ impl ClaimGuard {
     pub(crate) async fn release(mut self) -> Result<()> {
         let Some(claim) = self.claim.take() else { return Ok(()) };
         let engine = &self.engine;
-        engine.release(&claim);
+        engine.release(&claim).in_scope(|| engine.report_loss(&claim, claim.status()));
         // The timeout needs no handling here: `release_result` then returns `None`, which becomes an error below.
         let _in_time = engine.with_release_timeout(claim.wait(Condition::ReleaseDecided)).await;
-        claim.read(|state| match state.release_result() {
+        let result = claim.read(|state| match state.release_result() {
             Some(true) => Ok(()),
             Some(false) => Err(Error::not_held(claim.key())),
             None => {
@@ -159,15 +192,22 @@ impl ClaimGuard {
                 }
                 Err(summary.into_error(claim.key()))
             }
-        })
+        });
+        if result.as_ref().is_err_and(Error::is_not_held) {
+            engine.report_loss(&claim, Status::Lost(LossReason::Taken));
+        }
+        result
     }
 }
 
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        if let Some(claim) = self.claim.take() {
-            self.engine.release(&claim);
-            warn_unreported_loss(&claim);
+        let Some(claim) = self.claim.take() else { return };
+        let engine = &self.engine;
+        let has_newer_guard = engine.registry.has_newer_guard(&claim);
+        let span = if has_newer_guard { engine.forget(&claim) } else { engine.release(&claim) };
+        if span.in_scope(|| log_loss_on_drop(&claim)) {
+            engine.send_to_task(&claim);
         }
     }
 }

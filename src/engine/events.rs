@@ -1,4 +1,7 @@
 //! Reports renewals, lost locks and unconfirmed releases to the log and to the `on_renewal` callback.
+//!
+//! The background task reports the loss of a renewed lock, unless the guard ends first. The end of the guard then logs the
+//! loss, but leaves the callback to the task, because `Drop` must not run code that may block.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -6,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    claim::{Claim, ClaimState, schedule::RenewalMode, tally::RoundSummary},
+    claim::{Claim, ClaimState, lease::Status, schedule::RenewalMode, tally::RoundSummary},
     error::LossReason,
     metrics,
     rt::clock::{self, LeaseInstant},
@@ -16,6 +19,13 @@ use crate::{
 
 /// The logged cause if a lock expired after the caller stopped its renewal.
 const CAUSE_STOPPED: &str = "its renewal was stopped by `stop_renewal`";
+/// The logged cause if a lock expired while its renewal was pending.
+const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
+/// The logged cause if a lock expired before its renewal began.
+const CAUSE_TASK_STALLED: &str =
+    "its renewal was due, but the background task did not run: its runtime may be blocked";
+/// The logged cause if this manager has ended the lock itself.
+const CAUSE_ENDED_LOCALLY: &str = "another guard or `LockManager::release` released it";
 
 /// Logs a failed renewal and emits [`RenewalEvent::Failed`].
 pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
@@ -35,45 +45,39 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
-/// Logs a loss and emits [`RenewalEvent::Lost`], at most once per lock.
-///
-/// For an expired lock, the logged cause is the first that applies: `stop_renewal`, the last renewal failure, or the
-/// `cause` argument.
-pub(super) fn emit_lost(claim: &Claim, cause: Option<&str>) {
-    let Some(reason) = claim.reports.take_loss_event(claim.status()) else { return };
+/// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock.
+pub(super) fn emit_lost(claim: &Claim) {
     let _span = claim.reports.span().entered();
-    if reason != LossReason::Closed {
-        let fencing_token = claim.fencing_token().get();
-        let last_failure = claim
-            .reports
-            .last_renewal_failure()
-            .map(|last_failure| last_failure.into_error(claim.key()).to_string());
-        let is_stopped =
-            claim.schedule.mode() == RenewalMode::Stopped && !claim.schedule.has_reached_max_hold();
-        let cause =
-            if is_stopped { Some(CAUSE_STOPPED) } else { last_failure.as_deref().or(cause) };
-        let cause = cause.filter(|_| reason == LossReason::Expired);
-        let key = claim.key();
-        let label = claim.label;
-        tracing::warn!(
-            target: targets::LOCK,
-            key,
-            label,
-            fencing_token,
-            %reason,
-            cause,
-            "lock lost"
-        );
+    log_loss(claim, claim.status());
+    if let Some(reason) = claim.reports.take_loss_for_callback() {
+        emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
     }
-    emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
 }
 
-/// Warns that a dropped guard had lost its lock, unless the loss was already logged or returned to the caller.
-///
-/// `on_renewal` is not called: `Drop` must not run code that may block.
-pub(super) fn warn_unreported_loss(claim: &Claim) {
-    let Some(reason) = claim.reports.take_unreported_loss(claim.status()) else { return };
-    let Some(lease) = claim.lease() else { return };
+/// Logs the loss in `status` if the lock was renewed. Returns whether this call has logged it.
+pub(super) fn log_loss_if_renewed(claim: &Claim, status: Status) -> bool {
+    status.loss().is_some() && claim.schedule.mode() != RenewalMode::Off && log_loss(claim, status)
+}
+
+/// Logs the loss of a guard that has been dropped. Returns whether this call has logged it.
+pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
+    let status = claim.status();
+    if status.loss().is_none_or(|reason| reason == LossReason::Closed) {
+        return false;
+    }
+    let Some(lease) = claim.lease() else { return false };
+    // When the guards of one lock go out of scope together, the first drop ends the others. That is no fault.
+    let is_within_lease = clock::now() < lease.valid_until();
+    if claim.read(ClaimState::is_ended_locally)
+        && is_within_lease
+        && !claim.reports.is_loss_returned()
+    {
+        return false;
+    }
+    if !claim.reports.warns_on_drop() {
+        return log_loss_if_renewed(claim, status);
+    }
+    let Some(reason) = take_loss(claim, status) else { return false };
     let advice = match (reason, claim.schedule.mode()) {
         (LossReason::Expired, RenewalMode::Off) => "use `auto_renew` or a longer TTL",
         (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
@@ -82,18 +86,65 @@ pub(super) fn warn_unreported_loss(claim: &Claim) {
         }
         _ => "use `auto_renew` and `while_held` to stop the work at a loss",
     };
-    let (key, label, ttl) = (claim.key(), claim.label, lease.ttl);
-    let fencing_token = claim.fencing_token().get();
     tracing::warn!(
         target: targets::LOCK,
-        key,
-        label,
-        fencing_token,
-        ?ttl,
+        key = claim.key(),
+        label = claim.label,
+        fencing_token = claim.fencing_token().get(),
+        ttl = ?lease.ttl,
         held_for = ?(clock::now() - lease.acquired_at),
         %reason,
+        cause = loss_cause(claim, reason),
         "lock lost before its guard was dropped; {advice}"
     );
+    true
+}
+
+/// Logs the loss in `status`, unless it has been logged or the manager was closed. Returns `false` if it had been logged.
+fn log_loss(claim: &Claim, status: Status) -> bool {
+    let Some(reason) = take_loss(claim, status) else { return false };
+    if reason != LossReason::Closed {
+        tracing::warn!(
+            target: targets::LOCK,
+            key = claim.key(),
+            label = claim.label,
+            fencing_token = claim.fencing_token().get(),
+            %reason,
+            cause = loss_cause(claim, reason),
+            "lock lost"
+        );
+    }
+    true
+}
+
+/// Returns the loss in `status` the first time, and counts it if the claim has not.
+fn take_loss(claim: &Claim, status: Status) -> Option<LossReason> {
+    let reason = claim.reports.take_loss_event(status)?;
+    if !claim.read(ClaimState::counts_loss) {
+        metrics::record_lost(claim.label, reason);
+    }
+    Some(reason)
+}
+
+/// What is known about a loss besides its reason. An expiry without renewal or at `max_hold` needs no cause.
+fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
+    if reason != LossReason::Expired {
+        return claim.read(ClaimState::is_ended_locally).then(|| CAUSE_ENDED_LOCALLY.to_owned());
+    }
+    let (mode, has_reached_max_hold) =
+        (claim.schedule.mode(), claim.schedule.has_reached_max_hold());
+    let cause = if mode == RenewalMode::Stopped && !has_reached_max_hold {
+        CAUSE_STOPPED
+    } else if let Some(last_failure) = claim.reports.last_renewal_failure() {
+        return Some(last_failure.into_error(claim.key()).to_string());
+    } else if mode == RenewalMode::Off || has_reached_max_hold {
+        return None;
+    } else if claim.schedule.is_renewal_pending() {
+        CAUSE_TIMED_OUT
+    } else {
+        CAUSE_TASK_STALLED
+    };
+    Some(cause.to_owned())
 }
 
 /// Warns that the release is not confirmed, at most once per claim.

@@ -170,7 +170,7 @@ impl Engine {
         self.registry.close();
         for claim in self.registry.open_claims().iter().filter(|claim| !claim.is_withdrawn()) {
             claim.mark_lost(LossReason::Closed);
-            events::emit_lost(claim, None);
+            events::emit_lost(claim);
         }
     }
 

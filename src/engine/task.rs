@@ -30,7 +30,7 @@ use crate::{
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
 struct Task {
-    /// The locks for which renewal has started.
+    /// The locks for which renewal has started, and those whose loss `on_renewal` has yet to receive.
     inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
     registry: Arc<Registry>,

@@ -68,14 +68,16 @@ use crate::{
 /// reply from Redis. If the key is deleted or overwritten before the deadline, they detect that only after the next
 /// extend or renewal.
 ///
-/// Dropping a lost guard logs a warning, unless the loss was already logged or returned to you.
+/// The loss of a renewed lock is logged as a warning, once. That of another lock is logged when you drop its guard, unless
+/// the loss was returned to you. Guards that [share a lock](crate::LockRequest::acquire_or_extend) and are dropped together
+/// log nothing.
 ///
 /// # Release the lock
 ///
 /// | use | what happens |
 /// |---|---|
 /// | [`release`](Self::release) | deletes the key, and reports whether the lock was held until then |
-/// | drop | deletes the key without waiting |
+/// | drop | deletes the key without waiting, unless [a newer guard](crate::LockRequest::acquire_or_extend) shares the lock |
 /// | [`complete`](Self::complete) | marks the key as done, so that the work is not repeated |
 /// | [`into_ticket`](Self::into_ticket) | hands the lock to another process |
 /// | [`forget`](Self::forget) | leaves the key until its TTL is over |
@@ -168,7 +170,7 @@ impl LockGuard {
     pub fn remaining(&self) -> Duration {
         let remaining = self.peek_remaining();
         if remaining.is_zero() {
-            self.claim().reports.set_warns_on_drop(false);
+            self.claim().reports.on_loss_returned();
         }
         remaining
     }

@@ -275,9 +275,12 @@ pub(super) fn check_release(release_result: Result<()>) -> Result<()> {
     }
 }
 
-/// Logs a failed release instead of returning the error, because the caller cannot act on it.
+/// Logs a failed release instead of returning the error, because the caller cannot act on it. `NotHeld` has already been
+/// logged as the loss of the renewed lock.
 pub(crate) fn warn_if_unconfirmed(release_result: Result<()>) {
-    if let Err(error) = release_result {
+    if let Err(error) = release_result
+        && !error.is_not_held()
+    {
         tracing::warn!(
             target: targets::LOCK,
             key = error.key(),

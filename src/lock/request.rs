@@ -253,9 +253,16 @@ impl LockRequest {
     /// Extends the lock if the [owner token](Self::owner) already holds it. Otherwise acquires the lock, and waits like
     /// [`acquire`](Self::acquire) while another owner holds it.
     ///
-    /// Guards with the same owner token share one lock. They have the same fencing token, and releasing or dropping one
-    /// of them ends the lock for all. The other guards detect this only at their next extend or renewal, so share an
-    /// owner token only if that delay is acceptable.
+    /// Guards with the same owner token share one lock, and have the same fencing token. Within one manager:
+    ///
+    /// - Dropping a guard does not release the lock while a newer guard of it is valid. So
+    ///   `guard = request.acquire_or_extend().await?` takes or renews the lock. The older guard's renewal and `min_hold` end
+    ///   with that guard.
+    /// - Any other drop, and any release or `complete`, ends the lock for all guards. The others are lost
+    ///   ([`Taken`](crate::LossReason::Taken)) before the release is sent.
+    ///
+    /// **A guard in another manager or process** detects that end only at its next extend or renewal, and is valid until
+    /// then, even if another owner has the lock. Share an owner token between managers only if that is acceptable.
     ///
     /// # Cancel safety
     ///
@@ -273,9 +280,11 @@ impl LockRequest {
     /// # use redlatch::{LockManager, OwnerToken};
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let (manager, worker) = (LockManager::in_memory(), OwnerToken::new("worker-7")?);
-    /// let first = manager.lock("shard:3").owner(worker.clone()).acquire_or_extend().await?;
-    /// let again = manager.lock("shard:3").owner(worker).acquire_or_extend().await?;
-    /// assert_eq!(first.fencing_token(), again.fencing_token());
+    /// let request = manager.lock("shard:3").owner(worker);
+    /// let mut guard = request.clone().acquire_or_extend().await?;
+    /// let fencing_token = guard.fencing_token();
+    /// guard = request.acquire_or_extend().await?;
+    /// assert!(guard.is_valid() && guard.fencing_token() == fencing_token);
     /// # Ok(()) }
     /// ```
     pub fn acquire_or_extend(self) -> impl Future<Output = Result<LockGuard>> + Send {

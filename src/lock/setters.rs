@@ -212,7 +212,8 @@ macro_rules! setters {
         /// The callback is called only for locks with auto-renewal, or after
         /// [`start_renewal`](crate::LockGuard::start_renewal). It runs on the manager's background task, so it
         /// should return quickly. A panic in it is caught and logged. Not every failed renewal is reported: see
-        /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed).
+        /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
+        /// another call has returned it.
         ///
         /// ```
         /// # use redlatch::{LockManager, RenewalEvent};

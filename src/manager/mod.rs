@@ -225,6 +225,10 @@ impl LockManager {
     /// The lock keeps its owner token and fencing token. It is not renewed unless you call
     /// [`LockGuard::start_renewal`].
     ///
+    /// If a ticket is adopted twice, the guards share the lock, as after
+    /// [`acquire_or_extend`](LockRequest::acquire_or_extend). When one of them ends it, a guard in **another manager** stays
+    /// valid until its next extend or renewal.
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is not released, and may or may not have been extended. You can try again
@@ -261,9 +265,10 @@ impl LockManager {
     /// Releases a lock by its key and owner token, for a caller that does not have the guard. If `owner` is a reader of
     /// a shared lock, only that reader is released.
     ///
-    /// Use this method only once the holder has stopped its work. A guard that still exists for the lock continues to
-    /// report it as valid until its next extend or renewal, or until its deadline. Unlike [`LockGuard::release`], this
-    /// method ignores `min_hold` and is not retried in the background.
+    /// Use this method only once the holder has stopped its work. This manager's guards for the lock are lost before
+    /// the release is sent, even if it then fails. A guard in another manager stays valid until its next extend or renewal,
+    /// or until its deadline. Unlike [`LockGuard::release`], this method ignores `min_hold` and is not retried in the
+    /// background.
     ///
     /// The method first reads the lock and then releases exactly that lock, so it does not delete one that the same
     /// owner acquires in between. It cannot distinguish the two if they belong to another library that reuses its

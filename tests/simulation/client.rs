@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
-    oracle::Lock,
+    oracle::GuardId,
     plan::{Kind, Role, SEMAPHORE},
     process::{Process, now},
     server::Server,
@@ -137,7 +137,7 @@ impl Worker {
         if matches!(method, Method::Run) {
             let held = Mutex::new(None);
             let work = async |guard: &LockGuard| {
-                *lock(&held) = Some(Lock::from_guard(guard));
+                *lock(&held) = Some(GuardId::of(guard));
                 sim.oracle.acquired(&self.client().process, guard, started, joins);
                 sleep(rng.millis(0..200)).await;
                 sim.oracle.on_release_start(guard);

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     client::Worker,
-    oracle::{Lock, Oracle},
+    oracle::{GuardId, Oracle},
     plan::Plan,
     process::now,
 };
@@ -44,14 +44,14 @@ impl Worker {
         let request = if waits { request.wait_timeout(rng.millis(0..2_000)) } else { request };
         let held = Mutex::new(None);
         let work = async |guard: &LockGuard| {
-            *lock(&held) = Some((Lock::from_guard(guard), guard.claim().clone(), now()));
+            *lock(&held) = Some((GuardId::of(guard), guard.claim().clone(), now()));
             sim.oracle.acquired(&self.client().process, guard, started, false);
             sleep(rng.millis(0..200)).await;
             sim.oracle.on_release_start(guard);
             if fails {
                 return Err("injected failure");
             }
-            *lock(&held) = Some((Lock::from_guard(guard), guard.claim().clone(), now()));
+            *lock(&held) = Some((GuardId::of(guard), guard.claim().clone(), now()));
             sim.oracle.succeeded(guard);
             Ok(())
         };

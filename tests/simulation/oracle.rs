@@ -25,6 +25,7 @@ use crate::{
         Claim,
         command::{Command, ReleaseReply, Response},
     },
+    engine::Engine,
     rt::lock,
     types::{attempt_id::AttemptId, token::Mark},
 };
@@ -52,8 +53,8 @@ pub(super) struct State {
     released: BTreeSet<(String, u64, String)>,
     /// When the release of an owner's lock began.
     release_started: BTreeMap<String, Instant>,
-    /// Locks that one of their guards has started to release, which ends them for all of their guards.
-    releasing: Vec<Lock>,
+    /// The guards that have started to release their lock. Guards of that lock in other managers cannot know of this.
+    releasing: Vec<GuardId>,
     /// Locks whose `release` has returned `Ok`.
     confirmed_releases: Vec<Lock>,
     /// The attempt that each server last granted a key to, by server and key.
@@ -92,10 +93,26 @@ impl Lock {
     }
 }
 
+/// The lock and the manager of a guard.
+pub(super) struct GuardId {
+    lock: Lock,
+    manager: Weak<Engine>,
+}
+
+impl GuardId {
+    pub(super) fn of(guard: &LockGuard) -> Self {
+        Self { lock: Lock::from_guard(guard), manager: Arc::downgrade(guard.engine()) }
+    }
+
+    fn shares_lock_across_managers(&self, other: &Self) -> bool {
+        self.lock == other.lock && !self.manager.ptr_eq(&other.manager)
+    }
+}
+
 /// A guard that was handed out. The entry is removed once its claim has been dropped.
 struct TrackedGuard {
     process: Arc<Process>,
-    lock: Lock,
+    id: GuardId,
     claim: Weak<Claim>,
     /// The guard's deadline when it was last seen valid.
     deadline: Instant,
@@ -233,8 +250,8 @@ impl Oracle {
         started: Instant,
         may_have_joined: bool,
     ) {
-        let (now, new_lock) = (now(), Lock::from_guard(guard));
-        let Lock { key, attempt, token, is_reader } = new_lock.clone();
+        let (now, id) = (now(), GuardId::of(guard));
+        let Lock { key, attempt, token, is_reader } = id.lock.clone();
         let is_unfenced = guard.fencing_token().is_none();
         self.check(is_unfenced == self.plan.unfenced, || format!("{key}: wrong token {token}"));
         self.trace.log(
@@ -244,13 +261,8 @@ impl Oracle {
         let claim = Arc::downgrade(guard.claim());
         let initial_validity =
             lease_deadline(guard.claim()).unwrap_or(now).saturating_duration_since(now);
-        let held = TrackedGuard {
-            process: process.clone(),
-            lock: new_lock,
-            claim,
-            deadline: now,
-            initial_validity,
-        };
+        let held =
+            TrackedGuard { process: process.clone(), id, claim, deadline: now, initial_validity };
         lock(&self.state).guards.push(held);
         self.check_exclusion();
         self.check_not_done(&key, started);
@@ -341,8 +353,8 @@ impl Oracle {
         for held in state.guards.iter_mut().filter(|held| !held.process.is_dead()) {
             let Some(claim) = held.claim.upgrade().filter(is_valid) else { continue };
             held.deadline = lease_deadline(&claim).unwrap_or(held.deadline);
-            if !releasing.contains(&held.lock) {
-                valid.push(&held.lock);
+            if !releasing.iter().any(|other| other.shares_lock_across_managers(&held.id)) {
+                valid.push(&held.id.lock);
             }
         }
         let conflict = valid.iter().enumerate().find_map(|(index, current)| {
@@ -374,14 +386,14 @@ impl Oracle {
         let owner = guard.owner_token().as_str().to_owned();
         let mut state = lock(&self.state);
         if is_explicit_owner(&owner) {
-            state.releasing.push(Lock::from_guard(guard));
+            state.releasing.push(GuardId::of(guard));
         } else {
             state.release_started.insert(owner, now());
         }
     }
 
-    /// Records that a guard was dropped, which ends its lock for all of its guards.
-    pub(super) fn on_guard_gone(&self, held: Lock) {
+    /// Records that a guard was dropped, which may end its lock.
+    pub(super) fn on_guard_gone(&self, held: GuardId) {
         lock(&self.state).releasing.push(held);
     }
 

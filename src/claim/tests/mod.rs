@@ -215,7 +215,8 @@ async fn error_that_did_not_find_expiry_leaves_loss_unreported() {
     claim.reports.set_warns_on_drop(true);
     advance(VALIDITY).await;
     claim.mark_loss_returned();
-    assert_eq!(claim.reports.take_unreported_loss(claim.status()), Some(LossReason::Expired));
+    assert_eq!(claim.status(), Status::Lost(LossReason::Expired));
+    assert!(!claim.reports.is_loss_reported(claim.status()) && !claim.reports.is_loss_returned());
 }
 
 #[tokio::test(start_paused = true)]

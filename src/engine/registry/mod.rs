@@ -4,6 +4,7 @@
 //! no more commands will be sent for it: its release has finished, or it was forgotten. It is removed then, or earlier if
 //! a majority has confirmed its release and only retries to the other nodes remain; see [`release`].
 
+mod other_guards;
 mod release;
 
 use std::{
@@ -17,13 +18,13 @@ use std::{
 
 use tokio::sync::{Notify, futures::Notified};
 
-use self::release::RetryQueue;
+use self::{other_guards::OwnerReleases, release::RetryQueue};
 use super::{events::take_orphaned_warning, queue::Queues, quorum::Quorum};
 use crate::{
     claim::{Claim, ClaimState, lease::Status, options::Origin, wait::Condition},
     rt::lock,
     targets,
-    types::{SmallList, attempt_id::AttemptId, key::Key, settings::Settings, token::OwnerToken},
+    types::{SmallList, key::Key, settings::Settings, token::OwnerToken},
 };
 
 /// Maximum number of keys listed in one log message.
@@ -46,6 +47,7 @@ pub(crate) struct Registry {
 struct RegistryState {
     claims: ClaimIndex,
     retries: RetryQueue,
+    owner_releases: OwnerReleases,
     /// The claims that were forgotten while the command that marks the lock as held was in flight. A connection keeps a
     /// claim alive until its command has an outcome, so a dead entry needs no waiting.
     pending_marks: Vec<Weak<Claim>>,
@@ -71,7 +73,7 @@ impl Registry {
         &self.quorum
     }
 
-    /// Allocates the ID for a new claim.
+    /// Allocates the ID for a new claim, or the number for a new guard.
     pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
@@ -129,7 +131,7 @@ impl Registry {
     }
 
     /// Settles a forgotten claim. If its lock is not marked as held yet, `close` must wait for that: the command may
-    /// have to be resent after `NOSCRIPT`, and without the mark the owner cannot join the lock for the rest of its TTL.
+    /// not have been written yet, and without the mark the owner cannot join the lock for the rest of its TTL.
     pub(super) fn settle_forgotten(&self, claim: &Arc<Claim>) {
         if !claim.read(|state| state.is_met(Condition::HeldMarkDecided)) {
             let pending_marks = &mut lock(&self.state).pending_marks;
@@ -192,20 +194,6 @@ impl Registry {
             is_new_with_generated_owner && !claim.was_held()
         });
         attempts.map(|claim| claim.identity.owner.clone()).collect()
-    }
-
-    /// Whether this manager is releasing the lock with this owner token and attempt ID. The same owner must not acquire
-    /// another guard for that lock, because the release ends the lock for all guards that share it.
-    pub(crate) fn is_being_released(
-        &self,
-        key: &Key,
-        owner: &OwnerToken,
-        attempt_id: AttemptId,
-    ) -> bool {
-        lock(&self.state).claims.for_key(&key.name).any(|claim| {
-            let identity = &claim.identity;
-            identity.owner == *owner && identity.attempt_id == attempt_id && claim.is_withdrawn()
-        })
     }
 
     /// Whether no claim is open and no forgotten lock is still being marked as held.

@@ -40,11 +40,6 @@ use crate::{
     types::event::RenewalEvent,
 };
 
-/// The logged cause if a lock expired before its renewal was sent. A recorded renewal failure takes precedence.
-const CAUSE_TASK_STALLED: &str =
-    "its renewal was due, but the background task did not run: its runtime may be blocked";
-/// The logged cause if a lock expired while its renewal was pending. A recorded renewal failure takes precedence.
-const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// Maximum time that one undecided renewal can delay reporting the results of the rest of its batch.
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Locks that are due within this window are renewed early, to fill a batch.
@@ -131,10 +126,10 @@ impl Scheduler {
         }
     }
 
-    /// Sets the timers that a lock does not have yet, or reports its loss if it has already expired.
+    /// Sets the timers that a lock does not have yet, or reports its loss.
     pub(super) fn add(&mut self, claim: &Arc<Claim>) {
         let Status::Held { valid_until } = claim.status() else {
-            return emit_lost(claim, Some(CAUSE_TASK_STALLED));
+            return emit_lost(claim);
         };
         let missing = claim.schedule.take_missing_timers();
         if missing.renewal
@@ -216,11 +211,7 @@ impl Scheduler {
     /// Takes the locks for the next batch, if any are due and a batch may start.
     fn take_due_batch(&mut self, now: LeaseInstant) -> Option<Vec<PendingRenewal>> {
         self.collect_due_locks(now);
-        // Check the deadlines only when no renewal timer is overdue. Then `collect_due_locks` is the first to find an
-        // expired lock whose renewal never started, and reports it with `CAUSE_TASK_STALLED`.
-        if self.renewal_timers.next_due().is_none_or(|next| next > now) {
-            self.check_expiries(now);
-        }
+        self.check_expiries(now);
         if self.batches_in_flight >= self.batch_limit || self.backoff_until > now {
             return None;
         }
@@ -232,7 +223,7 @@ impl Scheduler {
             let Some((_, claim)) = self.due_locks.pop_first() else { break };
             match claim.status_at(now) {
                 Status::Attempt | Status::Withdrawn { .. } => {}
-                Status::Lost(_) => emit_lost(&claim, Some(CAUSE_TIMED_OUT)),
+                Status::Lost(_) => emit_lost(&claim),
                 // The failures would be out of date at the next start.
                 Status::Held { .. } if claim.schedule.unschedule_if_stopped() => {
                     claim.reports.clear_renewal_failures();
@@ -260,12 +251,7 @@ impl Scheduler {
             let Some(claim) = self.registry.get(id) else { continue };
             match (claim.status_at(now), kind) {
                 (Status::Attempt | Status::Withdrawn { .. }, _) => {}
-                (Status::Lost(_), _) => {
-                    emit_lost(
-                        &claim,
-                        (!claim.schedule.has_reached_max_hold()).then_some(CAUSE_TIMED_OUT),
-                    );
-                }
+                (Status::Lost(_), _) => emit_lost(&claim),
                 (Status::Held { valid_until }, TimerKind::FinalWarning) => {
                     report_final_warning(&claim, now, valid_until)
                         .into_iter()
@@ -290,9 +276,10 @@ impl Scheduler {
             let Some(claim) = self.registry.get(id) else { continue };
             match claim.status_at(now) {
                 Status::Held { valid_until } => {
+                    claim.schedule.set_renewal_pending(true);
                     self.due_locks.insert((valid_until, id), claim);
                 }
-                Status::Lost(_) => emit_lost(&claim, Some(CAUSE_TASK_STALLED)),
+                Status::Lost(_) => emit_lost(&claim),
                 Status::Attempt | Status::Withdrawn { .. } => {}
             }
         }
@@ -406,9 +393,10 @@ impl PendingRenewal {
         let now = clock::now();
         let valid_until = match claim.status_at(now) {
             Status::Held { valid_until } => valid_until,
-            Status::Lost(_) => return emit_lost(claim, Some(CAUSE_TIMED_OUT)),
+            Status::Lost(_) => return emit_lost(claim),
             Status::Attempt | Status::Withdrawn { .. } => return,
         };
+        claim.schedule.set_renewal_pending(false);
         // The deadline has moved earlier, so the existing deadline timer would fire too late.
         if valid_until < self.old_deadline {
             timers.push((valid_until, claim.id, TimerKind::Deadline));

@@ -11,7 +11,7 @@ use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
     SharedString, Unit,
 };
-use redlatch::{LockManager, Retry};
+use redlatch::{LockManager, OwnerToken, Retry};
 
 use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout};
 
@@ -174,6 +174,22 @@ fn loss_is_counted_once_by_reason() {
         scrape.assert_value("losses_total{reason=\"expired\"}", 1);
         scrape.assert_value("losses_total{reason=\"closed\"}", 1);
         scrape.assert_value("losses_total{reason=\"taken\"}", 0);
+    });
+}
+
+#[test]
+fn guard_of_released_lock_counts_as_lost_only_if_loss_is_logged() {
+    recorded(async |scrape| {
+        let manager = LockManager::in_memory();
+        let request = manager.lock("k").owner(OwnerToken::random()).auto_renew();
+        for is_checked in [false, true] {
+            let older = request.clone().await.unwrap();
+            drop(request.clone().acquire_or_extend().await.unwrap());
+            assert!(!is_checked || !older.is_valid());
+            drop(older);
+            scrape.assert_value("losses_total{reason=\"taken\"}", is_checked.into());
+            scrape.assert_value("guards", 0);
+        }
     });
 }
 

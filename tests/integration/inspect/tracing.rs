@@ -289,7 +289,7 @@ async fn dropping_does_not_warn_about_loss_already_returned() {
 }
 
 #[tokio::test]
-async fn dropping_does_not_warn_about_loss_returned_by_run_once() {
+async fn loss_returned_by_run_once_is_logged_once_with_cause() {
     let trace = Trace::start();
     let work = async |guard: &LockGuard| {
         std::thread::sleep(guard.ttl());
@@ -297,7 +297,10 @@ async fn dropping_does_not_warn_about_loss_returned_by_run_once() {
     };
     let result = short_lived().lock("k").ttl(secs(1)).run_once(secs(60), work).await;
     assert!(result.unwrap_err().is_lost());
-    assert_eq!(warnings_and_errors(&trace), Vec::<String>::new());
+    let warnings = warnings(&trace);
+    let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
+    assert_eq!(warning.fields["message"], "lock lost");
+    assert!(warning.fields["cause"].contains("its runtime may be blocked"), "{warning:?}");
 }
 
 #[tokio::test(start_paused = true)]

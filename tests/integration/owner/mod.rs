@@ -5,5 +5,6 @@ mod chosen_owner;
 mod forget_and_close;
 mod holder_names;
 mod release_by_owner;
+mod several_guards;
 mod shared_owner;
 mod tickets;

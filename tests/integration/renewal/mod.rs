@@ -5,6 +5,8 @@ mod batching;
 #[cfg(feature = "test-util")]
 mod healing;
 mod loss;
+#[cfg(feature = "test-util")]
+mod loss_reports;
 mod loss_signal;
 #[cfg(feature = "test-util")]
 mod start_stop;

@@ -89,6 +89,10 @@ impl Deployment {
             self.hold_and_end(host, guard).await;
         };
         let hosts = self.random_hosts();
+        if hosts.last().is_some_and(|last| last.index == hosts[0].index) {
+            // A manager's second adoption may follow the release of its first.
+            self.sim.oracle.exempt(ticket.owner_token());
+        }
         join_all(hosts[self.sim.rng.index(2)..].iter().copied().map(adopt_and_end)).await;
     }
 
@@ -138,11 +142,14 @@ impl Deployment {
         }
     }
 
-    /// Two or three hosts, in random order.
+    /// Two or three hosts, in random order. The third may be the first again, whose guards then share a manager.
     fn random_hosts(&self) -> Vec<&Host> {
         let mut hosts: Vec<_> = self.hosts.iter().collect();
         hosts.sort_by_cached_key(|_| self.sim.rng.next());
         hosts.truncate(*self.sim.rng.pick(&[2, 2, 3]));
+        if hosts.len() == 2 && self.sim.rng.chance(40) {
+            hosts.push(hosts[0]);
+        }
         hosts
     }
 
