@@ -282,7 +282,7 @@ mod tests {
             engine.registry.begin_adoption(adoption.claim())
         };
         assert!(may_adopt(key, *attempt_id) && guard.is_valid());
-        let owner_release = engine.registry.begin_owner_release(&guard.claim().identity);
+        let owner_release = engine.registry.begin_owner_release(guard.claim().identity.clone());
         assert!(!may_adopt(key, *attempt_id));
         drop(owner_release);
         assert!(may_adopt(key, *attempt_id));

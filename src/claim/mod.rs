@@ -24,7 +24,7 @@
 //!   then share that lock.
 //!
 //! ```text
-//! Attempt ──try_hold──▶ Held ──deadline passed, too few votes, or manager closed──▶ Lost
+//! Attempt ──try_hold──▶ Held ──expired, taken, ended by another guard, or closed──▶ Lost
 //!    └───────────────────┴──────────────────────────────┬────────────────────────────┘
 //!                                                   withdraw ──▶ Withdrawn
 //! ```
@@ -301,14 +301,12 @@ impl Claim {
     }
 
     /// See [`ClaimState::end_locally`].
-    pub(crate) fn end_locally(&self) -> bool {
-        let mut is_ended = false;
+    pub(crate) fn end_locally(&self) {
         let wakeups = self.update_for_waiters(|state, now| {
-            is_ended = state.end_locally(now);
-            Changes { deadline_changed: is_ended, ..Changes::default() }
+            state.end_locally(now);
+            Changes { deadline_changed: true, ..Changes::default() }
         });
         wakeups.wake(self);
-        is_ended
     }
 
     /// Records that the loss, if one has been found, is being returned to the caller.

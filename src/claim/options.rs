@@ -49,7 +49,7 @@ pub(crate) struct RenewalConfig {
 }
 
 /// The user's `on_renewal` callback.
-type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
+pub(super) type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
 
 impl RenewalConfig {
     pub(crate) fn new() -> Self {

@@ -12,48 +12,55 @@ pub(crate) struct OtherGuards {
     pub(crate) may_exist: bool,
     /// Orders the guards of one lock by when they became valid. It is 0 for the guard that acquired the lock.
     pub(crate) guard_number: u64,
-    /// Set once another call of this manager has ended the lock.
-    release_order: Option<ReleaseOrder>,
+    /// When another call of this manager ended the lock.
+    pub(crate) ended_at: Option<LeaseInstant>,
+    release_order: ReleaseOrder,
 }
 
 /// Keeps a claim's release behind that of the call that has ended its lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ReleaseOrder {
-    /// That call's release is not known to be ahead yet.
-    Blocked,
-    /// The same, and this claim has been withdrawn since. That call must send its release too.
-    Deferred,
+    #[default]
     Unblocked,
+    /// That call's release has not been confirmed yet.
+    Blocked,
+    /// The same, and this claim has been withdrawn since.
+    Deferred,
 }
 
 impl ClaimState {
     /// Records that another call of this manager is about to release the lock: a lease is lost, and an attempt cannot get
-    /// one. Returns `false` if the claim had already ended. Otherwise the caller must call `unblock_release` later.
-    pub(super) fn end_locally(&mut self, now: LeaseInstant) -> bool {
+    /// one. Has no effect on a claim that has already ended.
+    pub(super) fn end_locally(&mut self, now: LeaseInstant) {
         if self.release.is_some() || self.is_ended_locally() || self.status(now).loss().is_some() {
-            return false;
+            return;
         }
         self.released_by_other_guard = true;
-        self.other_guards.release_order = Some(ReleaseOrder::Blocked);
+        self.other_guards.ended_at = Some(now);
+        self.other_guards.release_order = ReleaseOrder::Blocked;
         self.mark_lost(LossReason::Taken, now);
-        true
     }
 
     pub(crate) const fn is_ended_locally(&self) -> bool {
-        self.other_guards.release_order.is_some()
+        self.other_guards.ended_at.is_some()
+    }
+
+    /// Whether the claim is releasing a lock that may have other guards in this manager.
+    pub(crate) fn is_releasing_for_others(&self) -> bool {
+        self.other_guards.may_exist && self.is_releasing()
     }
 
     /// Returns `true` if the release of this withdrawn claim is blocked, and is left to the caller of `unblock_release`.
     pub(super) fn defer_release_if_blocked(&mut self) -> bool {
-        let order = self.other_guards.release_order.as_mut();
-        let blocked = order.filter(|order| **order == ReleaseOrder::Blocked);
-        blocked.map(|order| *order = ReleaseOrder::Deferred).is_some()
+        let is_blocked = self.other_guards.release_order == ReleaseOrder::Blocked;
+        if is_blocked {
+            self.other_guards.release_order = ReleaseOrder::Deferred;
+        }
+        is_blocked
     }
 
     /// Returns `true` if the release was deferred, so that the caller must send it.
     pub(crate) fn unblock_release(&mut self) -> bool {
-        let order = self.other_guards.release_order.as_mut();
-        order.map(|order| mem::replace(order, ReleaseOrder::Unblocked))
-            == Some(ReleaseOrder::Deferred)
+        mem::take(&mut self.other_guards.release_order) == ReleaseOrder::Deferred
     }
 }

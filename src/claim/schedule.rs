@@ -21,7 +21,7 @@ use std::{
 use super::{
     Claim,
     lease::{Lease, Status},
-    options::RenewalConfig,
+    options::{RenewalCallback, RenewalConfig},
 };
 use crate::{
     rt::{clock::LeaseInstant, lock},
@@ -90,6 +90,11 @@ impl Schedule {
     /// The renewal settings, if there are any. [`mode`](Self::mode) says whether they are in use.
     pub(crate) fn config(&self) -> Option<&RenewalConfig> {
         self.config.get().map(|config| &**config)
+    }
+
+    /// The `on_renewal` callback, if there is one and renewal was ever started.
+    pub(crate) fn callback(&self) -> Option<&RenewalCallback> {
+        self.config()?.on_event.as_ref().filter(|_| self.mode() != RenewalMode::Off)
     }
 
     pub(crate) fn mode(&self) -> RenewalMode {

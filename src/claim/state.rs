@@ -451,7 +451,7 @@ impl ClaimState {
     }
 
     /// Whether the claim has a loss that counts in the metrics as soon as it is found. If this manager has ended the lock
-    /// itself, the loss counts only if it is logged.
+    /// itself, the loss counts only if it is logged or returned to the caller.
     pub(crate) fn counts_loss(&self) -> bool {
         self.loss().is_some() && !self.is_ended_locally()
     }

@@ -71,14 +71,14 @@ impl Engine {
     /// lock's span.
     ///
     /// Safety rules 1, 7 and 8 (docs/proofs.md): after the withdrawal, no command that could set the key is sent for
-    /// this claim, and any later command of this manager is queued behind the release.
+    /// this claim, and any later command of this manager is queued behind the release, or behind that of the call
+    /// which has already ended the lock.
     fn release(self: &Arc<Self>, claim: &Arc<Claim>) -> Span {
         let span = claim.withdraw();
-        let ended_claims = self.registry.end_other_claims(claim);
         if !claim.defer_release_if_blocked() {
+            self.registry.end_other_claims(claim);
             self.registry.release(claim);
         }
-        drop(ended_claims);
         if !self.is_task_running() && !self.registry.is_idle() {
             // The release may need retries, which the background task sends.
             self.ensure_task();
@@ -99,7 +99,7 @@ impl Engine {
     /// Reports the loss in `status` for a renewed lock whose guard has ended, unless it has been reported.
     fn report_loss(&self, claim: &Arc<Claim>, status: Status) {
         if log_loss_if_renewed(claim, status) {
-            self.send_to_task(claim);
+            self.registry.queue_loss_event(claim);
         }
     }
 
@@ -207,7 +207,7 @@ impl Drop for ClaimGuard {
         let has_newer_guard = engine.registry.has_newer_guard(&claim);
         let span = if has_newer_guard { engine.forget(&claim) } else { engine.release(&claim) };
         if span.in_scope(|| log_loss_on_drop(&claim)) {
-            engine.send_to_task(&claim);
+            engine.registry.queue_loss_event(&claim);
         }
     }
 }

@@ -27,6 +27,10 @@ const CAUSE_TASK_STALLED: &str =
 /// The logged cause if this manager has ended the lock itself.
 const CAUSE_ENDED_LOCALLY: &str = "another guard or `LockManager::release` released it";
 
+/// When the guards of one lock go out of scope together, the first drop ends the others. So a guard that is dropped within
+/// this time of such an end, and has not been checked since, reports no loss.
+const DROP_GRACE: Duration = Duration::from_secs(1);
+
 /// Logs a failed renewal and emits [`RenewalEvent::Failed`].
 pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
     let key = claim.key().to_owned();
@@ -45,10 +49,13 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
-/// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock.
+/// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock. Once the guard has ended, it has decided whether
+/// to log the loss.
 pub(super) fn emit_lost(claim: &Claim) {
     let _span = claim.reports.span().entered();
-    log_loss(claim, claim.status());
+    if let status @ Status::Lost(_) = claim.status() {
+        log_loss(claim, status);
+    }
     if let Some(reason) = claim.reports.take_loss_for_callback() {
         emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
     }
@@ -62,20 +69,18 @@ pub(super) fn log_loss_if_renewed(claim: &Claim, status: Status) -> bool {
 /// Logs the loss of a guard that has been dropped. Returns whether this call has logged it.
 pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
     let status = claim.status();
-    if status.loss().is_none_or(|reason| reason == LossReason::Closed) {
-        return false;
-    }
+    let Some(reason) = status.loss() else { return false };
     let Some(lease) = claim.lease() else { return false };
-    // When the guards of one lock go out of scope together, the first drop ends the others. That is no fault.
-    let is_within_lease = clock::now() < lease.valid_until();
-    if claim.read(ClaimState::is_ended_locally)
-        && is_within_lease
-        && !claim.reports.is_loss_returned()
-    {
+    let ended_at = claim.read(|state| state.other_guards.ended_at);
+    let is_just_ended = ended_at.is_some_and(|ended_at| clock::now() < ended_at + DROP_GRACE);
+    if is_just_ended && !claim.reports.is_loss_returned() {
         return false;
     }
-    if !claim.reports.warns_on_drop() {
-        return log_loss_if_renewed(claim, status);
+    if !claim.reports.warns_on_drop() || reason == LossReason::Closed {
+        let is_logged = log_loss_if_renewed(claim, status);
+        // A loss that is only returned to the caller counts too.
+        take_loss(claim, status);
+        return is_logged;
     }
     let Some(reason) = take_loss(claim, status) else { return false };
     let advice = match (reason, claim.schedule.mode()) {
@@ -174,8 +179,7 @@ pub(super) fn take_orphaned_warning(claim: &Claim) -> bool {
 
 /// Calls the `on_renewal` callback, if there is one and renewal was ever started. A panic in it is caught and logged.
 pub(super) fn emit(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
-    let renewal = claim.schedule.config().filter(|_| claim.schedule.mode() != RenewalMode::Off);
-    let Some(on_event) = renewal.and_then(|renewal| renewal.on_event.as_ref()) else { return };
+    let Some(on_event) = claim.schedule.callback() else { return };
     let event = event();
     if catch_unwind(AssertUnwindSafe(|| on_event(&event))).is_err() {
         tracing::error!(target: targets::LOCK, key = claim.key(), "on_renewal panicked");

@@ -172,6 +172,8 @@ impl Engine {
             claim.mark_lost(LossReason::Closed);
             events::emit_lost(claim);
         }
+        // The program may end before the background task runs again.
+        self.registry.emit_queued_losses();
     }
 
     /// Blocking version of [`close`](Self::close). If called inside an async task, it closes the manager without

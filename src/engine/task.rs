@@ -30,7 +30,7 @@ use crate::{
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
 struct Task {
-    /// The locks for which renewal has started, and those whose loss `on_renewal` has yet to receive.
+    /// The locks for which renewal has started.
     inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
     pub(super) engine: Weak<Engine>,
     registry: Arc<Registry>,
@@ -63,6 +63,7 @@ async fn run(mut task: Task) {
     let mut is_inbox_open = true;
     loop {
         let changed = registry.changed();
+        registry.emit_queued_losses();
         if !is_inbox_open && batches.is_empty() && registry.is_idle() {
             return;
         }

@@ -182,7 +182,7 @@ async fn release_on_nodes(
     let unfenced = Identity { attempt_id: AttemptId::EMPTY, ..identity_on(0) };
     let identities = (0..engine.quorum.node_count()).map(&identity_on).chain([unfenced]);
     let _in_flight: Vec<_> =
-        identities.map(|identity| engine.registry.begin_owner_release(&identity)).collect();
+        identities.map(|identity| engine.registry.begin_owner_release(identity)).collect();
     let release_on = async |(node, vote): (usize, &NodeVote)| {
         let (client, identity) = (engine.quorum.client(node), identity_on(node));
         if let Some(error) = vote.error() {

@@ -366,8 +366,8 @@ impl LockSet {
 
 impl Drop for LockSet {
     fn drop(&mut self) {
-        // Log at most one warning per set: only the first lost guard warns when it is dropped, and no guard warns if
-        // the loss of any lock has already been reported.
+        // Only the first lost guard warns that it was dropped, and none does if the loss of any lock has already been
+        // reported. The loss of a renewed lock is logged regardless.
         let mut is_reported =
             self.claims().any(|claim| claim.reports.is_loss_reported(claim.status()));
         for claim in self.claims() {

@@ -213,7 +213,7 @@ macro_rules! setters {
         /// [`start_renewal`](crate::LockGuard::start_renewal). It runs on the manager's background task, so it
         /// should return quickly. A panic in it is caught and logged. Not every failed renewal is reported: see
         /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
-        /// another call has returned it.
+        /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///
         /// ```
         /// # use redlatch::{LockManager, RenewalEvent};

@@ -9,6 +9,7 @@ mod release;
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
+    mem,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -19,7 +20,11 @@ use std::{
 use tokio::sync::{Notify, futures::Notified};
 
 use self::{other_guards::OwnerReleases, release::RetryQueue};
-use super::{events::take_orphaned_warning, queue::Queues, quorum::Quorum};
+use super::{
+    events::{emit_lost, take_orphaned_warning},
+    queue::Queues,
+    quorum::Quorum,
+};
 use crate::{
     claim::{Claim, ClaimState, lease::Status, options::Origin, wait::Condition},
     rt::lock,
@@ -39,7 +44,7 @@ pub(crate) struct Registry {
     state: Mutex<RegistryState>,
     next_id: AtomicU64,
     is_closed: AtomicBool,
-    /// Notified when a release retry is scheduled and, if `notify_on_settle` is set, when a claim is settled.
+    /// Notified when a release retry or a loss is queued and, if `notify_on_settle` is set, when a claim is settled.
     changed: Notify,
 }
 
@@ -51,6 +56,8 @@ struct RegistryState {
     /// The claims that were forgotten while the command that marks the lock as held was in flight. A connection keeps a
     /// claim alive until its command has an outcome, so a dead entry needs no waiting.
     pending_marks: Vec<Weak<Claim>>,
+    /// The claims whose guard has ended, and whose loss `on_renewal` has yet to receive.
+    pending_losses: Vec<Arc<Claim>>,
     /// Whether settling a claim notifies `changed`. This is enabled once `Engine::close` or the background task starts
     /// to wait for the last claims.
     notify_on_settle: bool,
@@ -128,6 +135,7 @@ impl Registry {
         if notify_on_settle {
             self.changed.notify_waiters();
         }
+        self.unblock_other_claims(claim);
     }
 
     /// Settles a forgotten claim. If its lock is not marked as held yet, `close` must wait for that: the command may
@@ -155,8 +163,22 @@ impl Registry {
             .collect()
     }
 
-    /// Resolves when, after this call, a release retry is scheduled or a claim is settled. The latter counts only after
-    /// [`enable_settle_notifications`](Self::enable_settle_notifications).
+    /// Leaves it to the background task to pass the logged loss of `claim` to `on_renewal`, if there is such a callback.
+    pub(super) fn queue_loss_event(&self, claim: &Arc<Claim>) {
+        if claim.schedule.callback().is_some() {
+            lock(&self.state).pending_losses.push(claim.clone());
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Passes the queued losses to their callbacks.
+    pub(super) fn emit_queued_losses(&self) {
+        let claims = mem::take(&mut lock(&self.state).pending_losses);
+        claims.iter().for_each(|claim| emit_lost(claim));
+    }
+
+    /// Resolves when, after this call, a release retry or a loss is queued, or a claim is settled. The last counts only
+    /// after [`enable_settle_notifications`](Self::enable_settle_notifications).
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }

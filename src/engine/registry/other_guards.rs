@@ -13,7 +13,7 @@
 //!
 //! **The first release stays first.** The holder of an ended guard is woken, and may drop it at once on another thread.
 //! If that release came first, it would delete a key that `complete` or `min_hold` should keep, and the call that ended
-//! the lock would fail with `NotHeld`. So it is deferred until [`EndedClaims`] is dropped.
+//! the lock would fail with `NotHeld`. So it is deferred until that call's release is confirmed or has ended.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -34,16 +34,10 @@ type LockId = (Arc<str>, OwnerToken, AttemptId);
 #[derive(Debug, Default)]
 pub(super) struct OwnerReleases(HashMap<LockId, usize>);
 
-/// The claims that a release has ended. Their own releases are blocked until this is dropped.
-pub(crate) struct EndedClaims<'a> {
-    registry: &'a Registry,
-    claims: Vec<Arc<Claim>>,
-}
-
 /// A release by owner token that is in flight. Its lock cannot be adopted until this is dropped.
 pub(crate) struct OwnerRelease<'a> {
-    lock_id: LockId,
-    ended: EndedClaims<'a>,
+    registry: &'a Registry,
+    identity: Identity,
 }
 
 impl Registry {
@@ -77,22 +71,34 @@ impl Registry {
     }
 
     /// Ends the other claims for the lock of a withdrawn claim, unless that claim releases nothing.
-    pub(crate) fn end_other_claims(&self, claim: &Claim) -> Option<EndedClaims<'_>> {
-        let must_search = claim.read(|state| state.other_guards.may_exist && state.is_releasing());
-        must_search.then(|| self.end_claims(&claim.identity))
+    pub(crate) fn end_other_claims(&self, claim: &Claim) {
+        if claim.read(ClaimState::is_releasing_for_others) {
+            self.claims_for_lock(&claim.identity).iter().for_each(|claim| claim.end_locally());
+        }
+    }
+
+    /// Sends the releases that were deferred behind that of `claim`.
+    pub(super) fn unblock_other_claims(&self, claim: &Claim) {
+        if claim.read(ClaimState::is_releasing_for_others) {
+            self.unblock_claims(&claim.identity);
+        }
     }
 
     /// Ends all claims for the lock, before it is released without a guard.
-    pub(crate) fn begin_owner_release(&self, identity: &Identity) -> OwnerRelease<'_> {
-        let lock_id = lock_id(identity);
-        *lock(&self.state).owner_releases.0.entry(lock_id.clone()).or_default() += 1;
-        OwnerRelease { lock_id, ended: self.end_claims(identity) }
+    pub(crate) fn begin_owner_release(&self, identity: Identity) -> OwnerRelease<'_> {
+        *lock(&self.state).owner_releases.0.entry(lock_id(&identity)).or_default() += 1;
+        self.claims_for_lock(&identity).iter().for_each(|claim| claim.end_locally());
+        OwnerRelease { registry: self, identity }
     }
 
-    fn end_claims(&self, identity: &Identity) -> EndedClaims<'_> {
-        let mut claims: Vec<_> = lock(&self.state).claims.for_lock(identity).cloned().collect();
-        claims.retain(|claim| claim.end_locally());
-        EndedClaims { registry: self, claims }
+    fn unblock_claims(&self, identity: &Identity) {
+        let mut claims = self.claims_for_lock(identity);
+        claims.retain(|claim| claim.update(|state, _| state.unblock_release()));
+        claims.iter().for_each(|claim| self.release(claim));
+    }
+
+    fn claims_for_lock(&self, identity: &Identity) -> Vec<Arc<Claim>> {
+        lock(&self.state).claims.for_lock(identity).cloned().collect()
     }
 }
 
@@ -110,24 +116,16 @@ fn lock_id(identity: &Identity) -> LockId {
     (identity.key.name.clone(), identity.owner.clone(), identity.attempt_id)
 }
 
-impl Drop for EndedClaims<'_> {
-    fn drop(&mut self) {
-        for claim in &self.claims {
-            if claim.update(|state, _| state.unblock_release()) {
-                self.registry.release(claim);
-            }
-        }
-    }
-}
-
 impl Drop for OwnerRelease<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.ended.registry.state);
-        if let Entry::Occupied(mut count) = state.owner_releases.0.entry(self.lock_id.clone()) {
+        let mut state = lock(&self.registry.state);
+        if let Entry::Occupied(mut count) = state.owner_releases.0.entry(lock_id(&self.identity)) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
             }
         }
+        drop(state);
+        self.registry.unblock_claims(&self.identity);
     }
 }

@@ -54,6 +54,9 @@ impl Registry {
     /// Handles replies to a release. When the round is over, schedules a retry for the nodes that did not reply, unless
     /// the key has expired by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
+        if progress.just_confirmed {
+            self.unblock_other_claims(claim);
+        }
         if progress.just_confirmed && claim.read(ClaimState::release_tries) > 1 {
             // The first round failed, so the acquire that followed it may have been refused.
             self.wake_next_waiter(claim, claim.release_command(), true);

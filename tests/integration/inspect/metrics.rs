@@ -178,19 +178,19 @@ fn loss_is_counted_once_by_reason() {
 }
 
 #[test]
-fn guard_of_released_lock_counts_as_lost_only_if_loss_is_logged() {
-    recorded(async |scrape| {
-        let manager = LockManager::in_memory();
-        let request = manager.lock("k").owner(OwnerToken::random()).auto_renew();
-        for is_checked in [false, true] {
+fn guard_of_released_lock_counts_as_lost_only_if_it_was_checked() {
+    for (is_renewed, is_checked) in [(false, false), (false, true), (true, false), (true, true)] {
+        recorded(async |scrape| {
+            let request = LockManager::in_memory().lock("k").owner(OwnerToken::random());
+            let request = if is_renewed { request.auto_renew() } else { request };
             let older = request.clone().await.unwrap();
-            drop(request.clone().acquire_or_extend().await.unwrap());
+            drop(request.acquire_or_extend().await.unwrap());
             assert!(!is_checked || !older.is_valid());
             drop(older);
             scrape.assert_value("losses_total{reason=\"taken\"}", is_checked.into());
             scrape.assert_value("guards", 0);
-        }
-    });
+        });
+    }
 }
 
 #[test]

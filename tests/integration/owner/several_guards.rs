@@ -1,6 +1,10 @@
 //! Several guards of one lock within one manager: which of them ends the lock, and what the others then report.
 
-use std::{pin::pin, sync::Arc};
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+    task::{Context, Wake, Waker},
+};
 
 use redlatch::{LockGuard, LockManager, LockRequest, LossReason, OwnerToken};
 use tokio::time::sleep;
@@ -230,32 +234,49 @@ async fn owner_joins_at_once_on_server_without_cached_scripts(fixture: Fixture) 
     }
 }
 
-/// The other guard is dropped as soon as it is lost. If its release came first, it would delete the key, and the call that
-/// ended the lock would fail.
-#[tokio::test]
-async fn release_of_lost_guard_does_not_overtake_call_that_ended_lock() {
-    use std::task::{Context, Wake, Waker};
+/// Drops a guard as soon as it is lost, before the call that has ended its lock goes on.
+struct DropOnWake(Mutex<Option<LockGuard>>);
 
-    struct DropOnWake(std::sync::Mutex<Option<LockGuard>>);
-    impl Wake for DropOnWake {
-        fn wake(self: Arc<Self>) {
-            drop(self.0.lock().unwrap().take());
-        }
+impl Wake for DropOnWake {
+    fn wake(self: Arc<Self>) {
+        drop(self.0.lock().unwrap().take());
     }
+}
 
+/// If the release of a lost guard came first, it would delete the key, and the call that ended the lock would fail.
+#[tokio::test]
+async fn releases_of_lost_guards_do_not_overtake_call_that_ended_lock() {
     let manager = Fixture::in_memory(3).manager();
     for ending in [Ending::Release, Ending::Complete, Ending::ByOwner] {
         let request = manager.lock(format!("{ending:?}")).owner(owner());
-        let older = request.clone().await.unwrap();
-        let newer = request.acquire_or_extend().await.unwrap();
-        let mut loss = pin!(newer.loss());
-        let holder = Arc::new(DropOnWake(Some(newer).into()));
-        let waker = Waker::from(holder.clone());
-        assert!(loss.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        ending.apply(&manager, older).await;
-        assert!(holder.0.lock().unwrap().is_none(), "{ending:?}");
+        let (oldest, mut holders) = (request.clone().await.unwrap(), Vec::new());
+        for _ in 0..2 {
+            let newer = request.clone().acquire_or_extend().await.unwrap();
+            let mut loss = Box::pin(newer.loss());
+            let holder = Arc::new(DropOnWake(Some(newer).into()));
+            let waker = Waker::from(holder.clone());
+            assert!(loss.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+            holders.push((holder, loss));
+        }
+        ending.apply(&manager, oldest).await;
+        assert!(holders.iter().all(|(holder, _)| holder.0.lock().unwrap().is_none()), "{ending:?}");
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
+}
+
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn release_of_lost_guard_does_not_overtake_retry_of_complete_in_memory() {
+    let (node, faults) = redlatch::Node::in_memory_with_faults();
+    let manager = LockManager::single(node).build().unwrap();
+    let (older, newer) = (join(&manager).await, join(&manager).await);
+    faults.down();
+    let complete = tokio::spawn(older.complete(LONG_TTL));
+    sleep(millis(1)).await;
+    faults.up();
+    drop(newer);
+    complete.await.unwrap().unwrap();
+    assert_eq!(manager.close().await, 0);
 }
 
 fn warnings(trace: &Trace) -> Vec<String> {
@@ -270,6 +291,9 @@ async fn guards_dropped_together_log_no_warning(fixture: Fixture) {
         let join = async || request.clone().acquire_or_extend().await.unwrap();
         drop((join().await, join().await));
         let (older, newer) = (join().await, join().await);
+        drop((newer, older));
+        let (older, newer) = (join().await, join().await);
+        older.start_renewal().unwrap();
         drop((newer, older));
         let set = manager.lock_all(["j", "k"]).owner(owner()).auto_renew().await.unwrap();
         drop((join().await, set));
@@ -300,11 +324,11 @@ async fn renewed_guard_that_outlives_its_lock_reports_one_loss_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unchecked_guard_that_outlives_its_deadline_warns_on_drop_in_memory() {
+async fn unchecked_guard_that_outlives_its_lock_warns_on_drop_in_memory() {
     let (trace, manager) = (Trace::start(), Fixture::in_memory(3).manager());
     let older = join(&manager).await;
     drop(join(&manager).await);
-    sleep(LONG_TTL).await;
+    sleep(secs(2)).await;
     drop(older);
     assert!(matches!(&warnings(&trace)[..], [warning] if warning.starts_with("lock lost before")));
 }

@@ -47,7 +47,6 @@ impl Setup {
 
     /// Asserts that exactly `keys` are reported as lost. Returns the cause of the first.
     async fn assert_reported(&self, keys: &[&str], reason: LossReason) -> Option<String> {
-        eventually("on_renewal is called", async || self.events.losses().len() >= keys.len()).await;
         self.faults.up();
         self.manager.close().await;
         assert_eq!(self.events.losses(), vec![reason; keys.len()]);
@@ -156,5 +155,7 @@ fn blocking_run_reports_loss_found_by_extend_in_memory() {
         guard.blocking_extend(LONG_TTL).unwrap_err();
     });
     assert!(result.unwrap_err().is_lost());
+    let is_reported = async || !setup.events.losses().is_empty();
+    runtime.block_on(eventually("on_renewal is called before the manager is closed", is_reported));
     runtime.block_on(setup.assert_reported(&["k"], LossReason::Taken));
 }
