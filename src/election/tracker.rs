@@ -22,6 +22,8 @@ pub(super) struct LeaderTracker {
     pub(super) changes: VecDeque<Option<Leader>>,
     /// The term of the latest change, or `None` if that was a vacancy.
     current_term: Option<FencingToken>,
+    /// The term of the latest leader, even if a vacancy has followed.
+    last_term: Option<FencingToken>,
     /// The owner token of the current leader, if a poll has seen it.
     current_owner: Option<OwnerToken>,
     /// The highest known term, or `None` before the first poll. A resignation with a higher term reveals a leader that
@@ -58,6 +60,7 @@ impl LeaderTracker {
         Self {
             changes: VecDeque::new(),
             current_term: None,
+            last_term: None,
             current_owner: None,
             highest_term: None,
             highest_resigned_term: FencingToken::NONE,
@@ -126,6 +129,8 @@ impl LeaderTracker {
         };
         let term = Some(leader.term());
         let is_confirmed = leader.is_confirmed(status);
+        // A late acquire can bring back the votes of a term that has ended.
+        let is_new_term = is_confirmed && term >= self.highest_term && term != self.last_term;
         // An owner token has only one term, but an earlier poll may have seen too low a value, before the nodes agreed
         // on the final one.
         let term_increased = is_confirmed && term > self.current_term;
@@ -133,7 +138,7 @@ impl LeaderTracker {
             if has_resigned { vacancy } else { PollOutcome::Unchanged }
         } else if is_confirmed && leader.term() == self.highest_resigned_term {
             vacancy
-        } else if is_confirmed && term >= self.highest_term || self.is_renewed(status, started) {
+        } else if is_new_term || self.is_renewed(status, started) {
             PollOutcome::NewLeader
         } else {
             PollOutcome::Unconfirmed
@@ -174,6 +179,7 @@ impl LeaderTracker {
     /// Makes `leader` the current leader, or records a vacancy for `None`, and queues the change for the caller.
     fn change_to(&mut self, leader: Option<Leader>, owner: Option<OwnerToken>) {
         self.current_term = leader.as_ref().map(Leader::term);
+        self.last_term = self.current_term.or(self.last_term);
         self.highest_term = self.highest_term.max(self.current_term);
         self.current_owner = owner;
         self.changes.push_back(leader);

@@ -262,3 +262,12 @@ fn last_term_is_highest_counter_that_majority_may_have_reached() {
     // A node that did not reply may have the highest counter.
     assert_eq!((last([9, 8, 0, 6, 5]), last([9, 0, 0, 6, 5])), (8, 9));
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_votes_of_ended_term_are_not_reported_as_leader() {
+    let mut watch = observer();
+    assert_eq!(watch.apply_poll(&status_from([Held("a", 7), Held("a", 7), Free(0)])), [7]);
+    let vacant = status_from([Held("a", 7), Free(7), Free(0)]);
+    assert_eq!([watch.apply_poll(&vacant), watch.apply_poll(&vacant)], [vec![], vec![0]]);
+    assert_eq!(watch.apply_poll(&status_from([Held("a", 7), Free(7), Held("a", 7)])), NO_CHANGES);
+}
