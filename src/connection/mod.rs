@@ -275,10 +275,7 @@ impl ManagedConnection {
         identity: &Identity,
         command: Command,
     ) -> Option<BoxFuture<'static, ()>> {
-        let connection = match &lock(&self.shared.state).phase {
-            Phase::Up(connection) => connection.clone(),
-            _ => return None,
-        };
+        let connection = lock(&self.shared.state).current_connection()?.clone();
         Some(connection.post(identity, command)?.map(drop).boxed())
     }
 

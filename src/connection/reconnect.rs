@@ -281,7 +281,8 @@ impl ConnectionState {
         self.current_connection().into_iter().chain(&self.retired_connections)
     }
 
-    const fn current_connection(&self) -> Option<&Arc<Connection>> {
+    /// The connection that is up, or in a health check.
+    pub(super) const fn current_connection(&self) -> Option<&Arc<Connection>> {
         match &self.phase {
             Phase::Up(connection) | Phase::Checking(connection) => Some(connection),
             Phase::Down(_) | Phase::Connecting { .. } => None,

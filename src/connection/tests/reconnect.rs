@@ -152,3 +152,12 @@ fn close_reaches_current_and_unbroken_retired_connections() {
     let closing = all.each_ref().map(|connection| lock(&connection.pipeline).is_closing);
     assert_eq!(closing, [false, true, true, true]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn turn_is_given_up_during_health_check() {
+    let fixture = fixture(NODE_TIMEOUT).await;
+    let (connection, mut server) = connection(32);
+    lock(&fixture.managed.shared.state).phase = Phase::Checking(connection);
+    assert!(fixture.managed.post(&claim().identity, Command::LeaveTurn { since: 1 }).is_some());
+    assert!(matches!(server.read_u8().now_or_never(), Some(Ok(_))));
+}
