@@ -96,8 +96,12 @@ impl RequestedTurns {
             (_, None) => {}
         }
         if outcome.is_ok() {
-            self.entries.clear();
+            self.give_up_all();
         }
+    }
+
+    pub(super) fn give_up_all(&mut self) {
+        self.entries.clear();
     }
 
     /// The keys on which the request has the turn.

@@ -9,13 +9,15 @@
 //! A waiter makes an attempt after [`MIN_WAIT`] to request the turn. Each later attempt renews it, so the fallback poll
 //! is enough to keep it.
 //!
+//! During an outage a waiter requests no turn. It could not use it, and would hold back the clients that reach a majority.
+//!
 //! A writer that cannot try again ignores the turn, so that it never fails on a free lock. An unfenced lock has no turn.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Env, FailedAttempt, Plan, WaitPolicy};
+use super::{Env, FailedAttempt, Health, Plan, WaitPolicy};
 use crate::claim::command::Precedence;
 
 /// How long a request waits before it requests the turn.
@@ -33,7 +35,7 @@ pub(in crate::acquire) struct TurnState {
     since: Option<u64>,
     /// Whether the request is a reader's. Readers never ignore the turn, because that could starve a writer.
     is_reader: bool,
-    /// Whether an attempt has requested the turn.
+    /// Whether an attempt has requested the turn since the last outage.
     pub(super) is_requested: bool,
     /// Since when the waiter has had the turn, according to its last attempt.
     pub(super) taken_at: Option<Instant>,
@@ -46,6 +48,10 @@ impl TurnState {
 
     pub(super) fn record(&mut self, failure: &FailedAttempt) {
         self.is_requested |= matches!(failure.plan.precedence, Precedence::Request { .. });
+        if failure.health == Health::Outage {
+            (self.is_requested, self.taken_at) = (false, None);
+            return;
+        }
         self.taken_at = failure.hints.has_turn.then(|| self.taken_at.unwrap_or(failure.started));
     }
 }
@@ -67,7 +73,7 @@ impl WaitPolicy {
         if (is_last || self.has_timed_out(now)) && !self.turn.is_reader {
             // A writer that cannot try again must not fail on a free lock.
             Precedence::Ignore
-        } else if now < self.limits.started + MIN_WAIT {
+        } else if now < self.limits.started + MIN_WAIT || self.outage_streak > 0 {
             Precedence::Yield
         } else {
             Precedence::Request { since }
@@ -83,7 +89,8 @@ impl WaitPolicy {
             return (!env.is_subscribed)
                 .then(|| (waited / 2).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY));
         }
-        let must_request = self.turn.since.is_some() && !self.turn.is_requested;
+        let must_request =
+            self.turn.since.is_some() && !self.turn.is_requested && self.outage_streak == 0;
         must_request.then(|| (self.limits.started + MIN_WAIT).saturating_duration_since(env.now))
     }
 }
