@@ -117,8 +117,8 @@ impl Lease {
         let done = done_for
             .and_then(|duration| now.checked_add(duration))
             .map(|deadline| (deadline, Mark::Done));
-        let is_kept = is_valid && !self.min_hold.is_zero();
-        done.or_else(|| is_kept.then(|| (self.acquired_at + self.min_hold, Mark::Kept)))
+        let kept_until = self.acquired_at + self.min_hold;
+        done.or_else(|| (is_valid && now < kept_until).then_some((kept_until, Mark::Kept)))
     }
 
     /// The TTL of a renewal. A short extend does not lower it, because the lock would then survive only short outages.

@@ -5,7 +5,7 @@
 //! 1. If a majority deleted the key, it is `Ok`.
 //! 2. If the nodes in `NotOurs` and `NotNeeded` make that impossible, it is `NotHeld`.
 //! 3. If a majority has replied or cannot have the key, and the others have failed, it is `Ok` if the lock was valid at
-//!    its withdrawal, and `NotHeld` otherwise. This does not apply to a release that marks the key as done.
+//!    its withdrawal, and `NotHeld` otherwise. This does not apply to a release that leaves the key under a mark.
 //! 4. If nothing is decided within `release_timeout`, it is `Unavailable`, and the background task keeps retrying.
 
 use std::{
@@ -38,7 +38,7 @@ pub(super) struct Release {
     was_valid: bool,
     /// If set, the release leaves the key in place until this time, under this mark.
     marked_until: Option<(LeaseInstant, Mark)>,
-    /// Whether a majority has replied, or all nodes that need the release if those are fewer.
+    /// See [`ClaimState::is_release_confirmed`].
     is_confirmed: bool,
 }
 
@@ -62,7 +62,7 @@ impl Release {
 /// What changed in a release when one node's outcome was recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReleaseProgress {
-    /// Whether a majority has now replied, or all nodes that need the release if those are fewer. Reported only once.
+    /// Whether the release has now been confirmed. Reported only once.
     pub(crate) just_confirmed: bool,
     /// Whether every node has replied or failed in the latest round, or a node needs the release again.
     pub(crate) should_check_for_retry: bool,
@@ -161,7 +161,8 @@ impl ClaimState {
         self.release.as_ref().map_or(0, |release| release.tries)
     }
 
-    /// Whether a majority has replied to the release, or all nodes that need it if those are fewer.
+    /// Whether a majority has replied to the release, or all nodes that need it if those are fewer. It is also confirmed if
+    /// the others have failed, and the key is [gone from a majority](Self::is_gone_from_majority).
     pub(crate) fn is_release_confirmed(&self) -> bool {
         self.release.as_ref().is_some_and(|release| release.is_confirmed)
     }
@@ -171,8 +172,7 @@ impl ClaimState {
         self.lease.is_some() && self.release.as_ref().is_some_and(|release| !release.is_confirmed)
     }
 
-    /// Whether the release marks the key as done. If so, a node counts only if it confirms the mark; success is never
-    /// inferred from a missing key.
+    /// Whether the release marks the key as done.
     pub(crate) fn marks_done(&self) -> bool {
         matches!(self.marked_until(), Some((_, Mark::Done)))
     }
@@ -279,7 +279,8 @@ impl ClaimState {
         let expected_count =
             self.count_nodes(|node_state| node_state.release != ReleaseState::NotNeeded);
         let replied_count = expected_count - self.count_nodes(NodeState::needs_release);
-        let has_quorum = replied_count >= expected_count.min(self.majority_size);
+        let has_quorum =
+            replied_count >= expected_count.min(self.majority_size) || self.is_gone_from_majority();
         let is_round_over = !self.is_round_open(round);
         let Some(release) = &mut self.release else { return ReleaseProgress::default() };
         let just_confirmed = has_quorum && !mem::replace(&mut release.is_confirmed, has_quorum);
@@ -304,15 +305,21 @@ impl ClaimState {
         {
             return Some(false);
         }
-        // Neither result has a majority. Once no reply is outstanding and a majority has replied, the release succeeds
-        // if the lock was still valid when it was withdrawn. A working node that cannot have the key counts too.
-        let without_key_count = self.count_nodes(|node_state| {
-            node_state.release == ReleaseState::NotNeeded && node_state.error().is_none()
-        });
-        let is_decided = count_in(ReleaseState::Pending) == 0
-            && deleted_count + not_ours_count + without_key_count >= self.majority_size
-            && !self.marks_done();
-        is_decided.then_some(release.was_valid)
+        // Neither result has a majority, so the release succeeds if the lock was still valid when it was withdrawn.
+        self.is_gone_from_majority().then_some(release.was_valid)
+    }
+
+    /// Whether no reply is outstanding, and a majority has either replied or is working and cannot have the key. For a
+    /// release that leaves a mark this is never true, because a node without the key has no mark either.
+    fn is_gone_from_majority(&self) -> bool {
+        let is_gone = |node_state: &NodeState| match node_state.release {
+            ReleaseState::Deleted | ReleaseState::NotOurs => true,
+            ReleaseState::NotNeeded => node_state.error().is_none(),
+            ReleaseState::Pending | ReleaseState::Unconfirmed => false,
+        };
+        self.marked_until().is_none()
+            && self.nodes_with_pending_release().next().is_none()
+            && self.count_nodes(is_gone) >= self.majority_size
     }
 
     /// The nodes that need the release, and have neither replied nor failed yet.
@@ -329,14 +336,14 @@ impl ClaimState {
             .node_states
             .iter()
             .filter(|node_state| node_state.release == ReleaseState::Unconfirmed);
-        let marks_done = self.marks_done();
+        let leaves_mark = self.marked_until().is_some();
         let count_in =
             |release_state| self.count_nodes(|node_state| node_state.release == release_state);
         RoundSummary {
             needed: self.majority_size,
-            // When marking the key as done, only nodes that set the mark count.
+            // If the release leaves a mark, only the nodes that have set it count.
             reached: count_in(ReleaseState::Deleted)
-                + if marks_done { 0 } else { count_in(ReleaseState::NotOurs) },
+                + if leaves_mark { 0 } else { count_in(ReleaseState::NotOurs) },
             errors: failed_nodes.filter_map(NodeState::error).cloned().collect(),
             unheard: count_in(ReleaseState::Pending),
         }

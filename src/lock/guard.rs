@@ -409,7 +409,8 @@ impl LockGuard {
 
     /// Releases the lock. `Ok` means that a majority of the nodes still had its key, which can be shortly after
     /// [`lost`](Self::lost) has resolved, because the key expires slightly later than the guard. If node failures
-    /// leave that unknown, `Ok` means that the guard was still valid, and that the key is now gone from a majority.
+    /// leave that unknown, `Ok` means that the guard was still valid, and that the key is now gone from a majority. If
+    /// [`min_hold`](crate::LockRequest::min_hold) keeps the key, a majority must confirm that.
     ///
     /// This method stops any auto-renewal, then waits for a majority of nodes to confirm the release, up to the
     /// manager's [`release_timeout`](crate::LockManagerBuilder::release_timeout). After that timeout, the background
