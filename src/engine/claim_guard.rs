@@ -160,7 +160,7 @@ impl ClaimGuard {
         // Checked after `try_hold`: either `close` sees the held lock, or this check sees that the manager is closed.
         self.engine.check_open()?;
         if claim.update(ClaimState::begin_healing) {
-            heal::spawn(&self.engine.quorum, claim, &self.engine.settings.background);
+            heal::start(&self.engine.quorum, claim, &self.engine.settings.background);
         }
         self.engine.schedule_renewal(claim);
         Ok(())

@@ -1,22 +1,28 @@
 //! Heals a held lock: creates its key on the nodes that lack it. `claim/heal.rs` decides where that is allowed.
 //!
-//! A task starts as soon as a node's reply to a held lock is not a vote, whether it answers the acquire, an extend or a
-//! renewal. A lock has at most one such task, and it makes a limited number of passes. If a node still lacks the key
-//! after that, the next extend or renewal starts another.
+//! Healing starts as soon as a node's reply to a held lock is not a vote, whether it answers the acquire, an extend or a
+//! renewal. One task makes a limited number of passes for the lock. If a node still lacks the key after that, the next
+//! extend or renewal starts again. A node that returns empty needs all locks healed, so the number of tasks is bounded,
+//! and further locks wait in a queue.
 //!
 //! Each pass sleeps, sends a round of extends, and then heals. Healing does not wait for the first renewal, because it may
 //! need many tries: the attempts of waiters occupy a free node now and then, and while another node hangs, each of them
 //! does so for a whole node timeout. An explicit extend that a node has refused heals at once, without this task, because
 //! it may need that node for its majority.
 
-use std::sync::Arc;
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::quorum::Quorum;
 use crate::{
     claim::{Claim, ClaimState, command::TouchMode, schedule::RenewalMode, wait::Condition},
-    rt::{self, background::Background, clock, random},
+    rt::{self, background::Background, clock, lock, random},
     targets,
     types::{PerNode, backoff::Backoff},
 };
@@ -26,34 +32,105 @@ const BACKOFF: Backoff = Backoff::from_millis(20, 160);
 /// One pass is not always enough: the attempts of waiters occupy a free node now and then, and a node's counter may
 /// count only after a later round (see `ClaimState::accepts_counter`).
 const MAX_PASSES: u32 = 8;
+/// Maximum number of tasks of a manager, so that healing does not crowd out acquires.
+const MAX_TASKS: usize = 256;
+/// Maximum number of locks that wait for a task. Any others are left to their next extend or renewal.
+const MAX_QUEUED: usize = 1 << 16;
 
-/// Starts the task that heals `claim`. Call it when `ClaimState::begin_healing` has returned `true`.
-pub(super) fn spawn(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
-    let task = HealTask { quorum: quorum.clone(), claim: claim.clone(), has_ended: false };
+/// The number of a manager's healing tasks, and the locks that wait for one.
+#[derive(Debug, Default)]
+pub(super) struct HealQueue {
+    task_count: usize,
+    waiting: VecDeque<Job>,
+}
+
+/// A lock to heal. Dropping this allows healing to start again, even if it never ran.
+#[derive(Debug)]
+struct Job {
+    /// Dangling once the claim has recorded the end of its healing.
+    claim: Weak<Claim>,
+    first_pass_at: Instant,
+}
+
+/// Starts healing `claim`. Call it when `ClaimState::begin_healing` has returned `true`.
+pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
+    let first_pass_at = Instant::now() + delay_before(0);
+    let job = Job { claim: Arc::downgrade(claim), first_pass_at };
+    let mut queue = lock(&quorum.heal_queue);
+    if queue.task_count == MAX_TASKS {
+        if queue.waiting.len() < MAX_QUEUED {
+            queue.waiting.push_back(job);
+        }
+        return;
+    }
+    queue.task_count += 1;
+    drop(queue);
+    let task = HealTask { quorum: quorum.clone(), is_counted: true };
     // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other
     // locks, the background task's runtime may be the idle one.
     let task_runtime =
         background.task_runtime().filter(|_| claim.schedule.mode() == RenewalMode::On);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
-        rt::spawn(&runtime, task.run());
+        rt::spawn(&runtime, task.run(job));
     }
 }
 
-/// Dropping this allows another task to start, even if this one never ran.
+fn delay_before(pass: u32) -> Duration {
+    BACKOFF.jittered_delay(pass, random::unit())
+}
+
+/// Heals one lock after another, until none is waiting.
 struct HealTask {
     quorum: Arc<Quorum>,
-    claim: Arc<Claim>,
-    /// Whether the claim has already recorded the end of this task.
-    has_ended: bool,
+    /// Whether `HealQueue::task_count` includes this task.
+    is_counted: bool,
 }
 
 impl HealTask {
-    async fn run(mut self) {
-        let Self { quorum, claim, has_ended } = &mut self;
+    async fn run(mut self, first_job: Job) {
+        first_job.run(&self.quorum).await;
+        while let Some(job) = self.next_job() {
+            job.run(&self.quorum).await;
+        }
+    }
+
+    /// If no lock is waiting, stops counting this task in the same step, so that a later lock starts another.
+    fn next_job(&mut self) -> Option<Job> {
+        let mut queue = lock(&self.quorum.heal_queue);
+        let job = queue.waiting.pop_front();
+        if job.is_none() {
+            queue.task_count -= 1;
+            self.is_counted = false;
+        }
+        job
+    }
+}
+
+impl Drop for HealTask {
+    /// Handles a runtime that shuts down. The waiting locks are left to their next extend or renewal.
+    fn drop(&mut self) {
+        if self.is_counted {
+            let mut queue = lock(&self.quorum.heal_queue);
+            queue.task_count -= 1;
+            let abandoned = mem::take(&mut queue.waiting);
+            // A claim owns a user callback, whose destructor must not run under the mutex.
+            drop((queue, abandoned));
+        }
+    }
+}
+
+impl Job {
+    async fn run(mut self, quorum: &Quorum) {
+        let Some(claim) = &self.claim.upgrade() else { return };
         for pass in 0..MAX_PASSES {
-            sleep(BACKOFF.jittered_delay(pass, random::unit())).await;
-            if !claim.update(ClaimState::continue_healing) {
-                *has_ended = true;
+            let due =
+                if pass == 0 { self.first_pass_at } else { Instant::now() + delay_before(pass) };
+            // Also checked before the sleep, so that a healed lock does not occupy the task.
+            if !self.should_continue(claim) {
+                return;
+            }
+            sleep_until(due).await;
+            if !self.should_continue(claim) {
                 return;
             }
             // The first pass waits for every node, because any refusal may end the lock. A hung node would slow down
@@ -67,12 +144,20 @@ impl HealTask {
             }
         }
     }
+
+    fn should_continue(&mut self, claim: &Claim) -> bool {
+        let should_continue = claim.update(ClaimState::continue_healing);
+        if !should_continue {
+            self.claim = Weak::new();
+        }
+        should_continue
+    }
 }
 
-impl Drop for HealTask {
+impl Drop for Job {
     fn drop(&mut self) {
-        if !self.has_ended {
-            self.claim.update(|state, _| state.end_healing());
+        if let Some(claim) = self.claim.upgrade() {
+            claim.update(|state, _| state.end_healing());
         }
     }
 }

@@ -63,7 +63,7 @@ impl Engine {
                 let Some(registry) = registry.upgrade() else { return };
                 match progress {
                     Progress::Release(progress) => registry.on_release_progress(claim, progress),
-                    Progress::NeedsHealing => heal::spawn(registry.quorum(), claim, &background),
+                    Progress::NeedsHealing => heal::start(registry.quorum(), claim, &background),
                 }
             };
             let quorum = Quorum::new(nodes, &settings, &queues, Arc::new(on_progress));

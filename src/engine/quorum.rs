@@ -3,14 +3,14 @@
 use std::{
     convert::Infallible,
     future::{Future, pending},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::time::Instant;
 
-use super::queue::Queues;
+use super::{heal::HealQueue, queue::Queues};
 use crate::{
     claim::{
         Claim,
@@ -34,6 +34,7 @@ pub(crate) struct Quorum {
     clients: Box<[NodeClient]>,
     nodes: Box<[Node]>,
     node_timeout: Duration,
+    pub(super) heal_queue: Mutex<HealQueue>,
 }
 
 impl Quorum {
@@ -55,7 +56,12 @@ impl Quorum {
             node.new_client(index, &duplicates, settings, callbacks.clone())
         };
         let clients = nodes.iter().enumerate().map(make_client).collect();
-        Arc::new(Self { clients, nodes: nodes.into(), node_timeout: settings.node_timeout })
+        Arc::new(Self {
+            clients,
+            nodes: nodes.into(),
+            node_timeout: settings.node_timeout,
+            heal_queue: Mutex::default(),
+        })
     }
 
     pub(crate) const fn node_count(&self) -> usize {

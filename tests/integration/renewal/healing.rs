@@ -329,3 +329,24 @@ async fn first_extend_or_renewal_after_node_returns_heals_every_lock_of_set() {
         eventually("the node has every lock", is_healed).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn healing_of_many_locks_uses_bounded_number_of_tasks_in_memory() {
+    const LOCKS: usize = 3_000;
+    let nodes = Nodes::new(3);
+    let manager = LockManager::quorum(nodes.nodes.clone()).ttl(secs(30)).build().unwrap();
+    let keys = || (0..LOCKS).map(|number| format!("k{number}"));
+    let _set = manager.lock_all(keys()).auto_renew().await.unwrap();
+    keys().for_each(|key| nodes.faults[0].lose(&key));
+    let (runtime, mut most_tasks) = (tokio::runtime::Handle::current().metrics(), 0);
+    // The first renewal is due within 10 s.
+    for _ in 0..2_200 {
+        sleep(millis(5)).await;
+        most_tasks = most_tasks.max(runtime.num_alive_tasks());
+    }
+    assert!((2..300).contains(&most_tasks), "{most_tasks} tasks");
+    let healed_node = nodes.single(0);
+    for key in keys() {
+        assert!(healed_node.inspect(&key).await.unwrap().is_held(), "{key}");
+    }
+}
