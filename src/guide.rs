@@ -21,7 +21,7 @@ macro_rules! link_definitions {
             "[claims]: crate::guide::architecture#claims\n",
             "[command]: crate::guide::cli\n",
             "[compatibility]: crate::guide::compatibility\n",
-            "[conditions]: crate::guide::proofs#conditions-of-promises-10-to-12\n",
+            "[conditions]: crate::guide::proofs#conditions-of-promises-10-to-13\n",
             "[configuration]: crate::guide::configuration\n",
             "[connections]: crate::guide::configuration#connections\n",
             "[correctness]: crate::guide::correctness\n",

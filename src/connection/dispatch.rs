@@ -1,7 +1,7 @@
 //! Handles the replies and errors that either driver receives: updates the state of the connection and the node, and
 //! passes the result to the query's caller or to [`ClaimCommand::complete`].
 
-use std::mem;
+use std::{mem, time::Duration};
 
 use redis::Value;
 
@@ -28,6 +28,9 @@ const DEMOTED_CODES: [&str; 3] = ["READONLY", "NOREPLICAS", "MASTERDOWN"];
 /// Errors from a server that currently cannot serve any lock.
 const UNHEALTHY_CODES: [&str; 8] =
     ["READONLY", "NOREPLICAS", "MASTERDOWN", "LOADING", "BUSY", "CLUSTERDOWN", "MISCONF", "OOM"];
+/// A younger connection is not replaced after `CLUSTERDOWN`, which limits the connects to a cluster that is really down. The
+/// usual back-off would also fail the requests for its working shards.
+pub(super) const MIN_CLUSTER_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 impl Connection {
     /// Updates the connection's health and capabilities from the replies to `request`.
@@ -58,10 +61,12 @@ impl Connection {
                 }
             }
         }
-        // A cluster connection is kept after any error reply, because redis-rs finds the new master itself.
         let must_reconnect = is_single_server && retire_if_demoted_or_logged_out(pipeline, replies);
         if !must_reconnect {
             pipeline.failure_count = 0;
+        }
+        if !is_single_server && now >= self.opened_at + MIN_CLUSTER_CONNECTION_AGE {
+            retire_if_slot_is_not_served(pipeline, replies);
         }
     }
 
@@ -164,6 +169,7 @@ impl Connection {
     pub(super) fn fail_all(&self, cause: &Failure, deferred: &mut Deferred) {
         let mut pipeline = lock(&self.pipeline);
         pipeline.mark_broken(cause);
+        pipeline.prepare_for_close();
         // Drop the writer, so that the socket closes and the server sees the disconnect.
         pipeline.buffer = None;
         let in_flight = pipeline.queue.take_all();
@@ -283,6 +289,15 @@ fn retire_if_demoted_or_logged_out(pipeline: &mut Pipeline, replies: &mut [Reply
         *reply = Err(Failure::LoggedOut);
     }
     true
+}
+
+/// Retires a cluster connection after `CLUSTERDOWN`. After other errors redis-rs finds the new master itself. But it does
+/// not refresh its slots after this one, which a server that was removed from the cluster returns for as long as it runs.
+fn retire_if_slot_is_not_served(pipeline: &mut Pipeline, replies: &[Reply]) {
+    let mut failures = replies.iter().filter_map(|reply| reply.as_ref().err());
+    if let Some(cause) = failures.find(|failure| has_code(failure, &["CLUSTERDOWN"])) {
+        pipeline.retire(FailureScope::Shard, cause);
+    }
 }
 
 fn has_code(failure: &Failure, codes: &[&str]) -> bool {

@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use super::{
     admission::Admission,
     context::NodeContext,
-    pipeline::{FailureScope, Pipeline},
+    pipeline::{FailureScope, Pipeline, Retention},
     request::{ClaimCommand, OutgoingRequest, Query, Replies},
     status::{Retirement, next_connection_id},
     write_buffer::WriteBuffer,
@@ -38,13 +38,17 @@ use crate::{
     protocol::{
         Delivery, EncodedCommand, Encoding, Route, TurnKey, decode::RequestId, error::Failure,
     },
-    rt::{clock, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
 };
 
 /// One open connection to a node. It is never reopened: reconnecting creates a new `Connection`.
 pub(super) struct Connection {
     pub(super) context: Arc<NodeContext>,
     pub(super) connection_id: ConnectionId,
+    pub(super) opened_at: LeaseInstant,
     /// After this long without a reply, the connection must pass a health check before it is used.
     idle_check_after: Option<Duration>,
     pub(super) pipeline: Mutex<Pipeline>,
@@ -81,7 +85,13 @@ impl Connection {
         let connection_id = next_connection_id(is_single_server);
         let pipeline =
             Mutex::new(Pipeline::new(failure_count, context.node_timeout, admission, buffer));
-        Arc::new(Self { context, connection_id, idle_check_after, pipeline })
+        Arc::new(Self {
+            context,
+            connection_id,
+            opened_at: clock::now(),
+            idle_check_after,
+            pipeline,
+        })
     }
 
     /// Enqueues `request` behind all earlier requests. Works on any thread, and never waits for I/O.
@@ -342,10 +352,10 @@ impl Connection {
         lock(&self.pipeline).failure_count
     }
 
-    /// Lets the driver exit once no caller waits for a reply and no request in flight can need an undo.
-    pub(super) fn close(&self) {
+    /// Lets the driver exit once no caller waits for a reply and `retention` is over.
+    pub(super) fn close(&self, retention: Retention) {
         let mut pipeline = lock(&self.pipeline);
-        pipeline.is_closing = true;
+        pipeline.retention = retention;
         let waker = pipeline.driver_waker.take();
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);

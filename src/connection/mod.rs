@@ -9,8 +9,8 @@
 //! reads and writes itself. The others use redis-rs.
 //!
 //! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
-//! another. The server may still execute what was sent on a retired connection. So a retired connection is kept open if
-//! possible. When a claim is released while its acquire or extend is unanswered on a retired connection, a copy of the
+//! another. The server may still execute what was sent on a retired connection. So a retired connection is kept open
+//! until its acquires are answered. When a claim is released while its acquire or extend is unanswered on a retired connection, a copy of the
 //! release (an *undo*) is sent on that connection too. A connection is *broken* once no more replies can arrive.
 //!
 //! A bug in these files can let in two holders:
@@ -184,6 +184,12 @@ impl ManagedConnection {
     /// that wait for a reply call this method periodically.
     pub(crate) fn time_out_requests(&self) {
         self.shared.time_out_requests();
+    }
+
+    /// Prepares the sockets for an exit of the process that drops no driver. See `Pipeline::prepare_for_close`.
+    pub(crate) fn prepare_for_exit(&self) {
+        let state = lock(&self.shared.state);
+        state.connections().for_each(|connection| lock(&connection.pipeline).prepare_for_close());
     }
 
     /// Whether `connection_id` is the current connection and has not been retired.

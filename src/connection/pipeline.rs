@@ -21,7 +21,11 @@ use super::{
     timeouts::Timeouts,
     write_buffer::WriteBuffer,
 };
-use crate::{protocol::error::Failure, rt::clock};
+use crate::{
+    claim::{Claim, ClaimState},
+    protocol::error::Failure,
+    rt::clock,
+};
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
 /// delay.
@@ -49,11 +53,23 @@ pub(super) struct Pipeline {
     pub(super) failure_count: u32,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come. This
-    /// can happen in any status.
-    pub(super) is_closing: bool,
+    /// Anything but the default means that no new requests will come. This can happen in any status.
+    pub(super) retention: Retention,
     /// `None` if the driver has already been woken, or has not been polled yet.
     pub(super) driver_waker: Option<Waker>,
+}
+
+/// How long a connection that takes no new requests stays open for an unanswered acquire or heal.
+///
+/// A release that was confirmed on another connection is no reason to close it. The kernel goes on retransmitting for a
+/// closed socket, one segment first. The server would grant the acquire in that segment, and its reply would draw a RST,
+/// which discards the undo.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retention {
+    UntilAnswered,
+    /// Until the claim's TTL has passed, because the manager was dropped and its tasks must end.
+    UntilExpiry,
+    None,
 }
 
 /// What is at fault when a connection is retired. It decides whether reconnecting is delayed.
@@ -85,7 +101,7 @@ impl Pipeline {
             status: PipelineStatus::Open,
             failure_count: failure_count.saturating_add(1),
             needs_undo: None,
-            is_closing: false,
+            retention: Retention::UntilAnswered,
             driver_waker: None,
         }
     }
@@ -193,15 +209,33 @@ impl Pipeline {
         Retirement { since: Instant::now(), cause: cause.clone(), failure_count }
     }
 
-    /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no request
-    /// in flight can still create a key that would need an undo.
+    /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no acquire or
+    /// heal is within its [`Retention`].
     pub(super) fn is_done(&self) -> bool {
-        if !self.is_closing && self.status.is_open() {
+        if self.retention == Retention::UntilAnswered && self.status.is_open() {
             return false;
         }
         let now = clock::now();
         let has_waiters = self.queue.timed_out_count() < self.queue.slot_count()
             || !self.backlog.requests.is_empty();
-        !has_waiters && !self.queue.requests().any(|request| request.may_grant(now))
+        let is_retained = |claim: &Claim| match self.retention {
+            Retention::UntilAnswered => true,
+            Retention::UntilExpiry => now < claim.read(ClaimState::max_expiry),
+            Retention::None => false,
+        };
+        !has_waiters && !self.granting_claims().any(is_retained)
+    }
+
+    /// Makes the close of a native socket discard its unacknowledged data if an acquire or heal is unanswered, so that the
+    /// kernel cannot deliver that command without its undo. Any other close must still deliver the last releases.
+    pub(super) fn prepare_for_close(&self) {
+        if let Some(buffer) = &self.buffer {
+            buffer.set_reset_on_close(self.granting_claims().next().is_some());
+        }
+    }
+
+    /// The claims of the unanswered acquires and heals.
+    fn granting_claims(&self) -> impl Iterator<Item = &Claim> {
+        self.queue.requests().filter_map(OutgoingRequest::granting_claim)
     }
 }

@@ -31,7 +31,9 @@ use super::{
     connect_task::{ConnectId, ConnectTasks},
     context::DownReason,
     established::Connection,
-    native_driver, redis_rs_driver,
+    native_driver,
+    pipeline::Retention,
+    redis_rs_driver,
     request::OutgoingRequest,
     status::Retirement,
     write_buffer::WriteBuffer,
@@ -47,6 +49,9 @@ use crate::{
 
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
+/// How many retired connections of a node are kept for their undos. Beyond that, the oldest is closed.
+pub(super) const MAX_RETIRED_CONNECTIONS: usize = 8;
+
 /// How long a health check may take before a second connection is opened in parallel. A quarter of the node timeout is
 /// used if that is shorter, which leaves time to connect and send the request. The same limit applies to the other
 /// optional steps of connecting.
@@ -58,7 +63,7 @@ pub(super) struct ConnectionState {
     pub(super) waiting_requests: VecDeque<OutgoingRequest>,
     /// Which task runs the connect or health check.
     pub(super) connect_tasks: ConnectTasks,
-    /// Retired connections on which the server may still execute commands.
+    /// Retired connections on which the server may still execute commands, oldest first.
     retired_connections: Vec<Arc<Connection>>,
     /// Whether the [`ManagedConnection`](super::ManagedConnection) was dropped, so that no new requests will come.
     is_closing: bool,
@@ -68,11 +73,12 @@ pub(super) enum Phase {
     Up(Arc<Connection>),
     /// There is no connection, and none is being opened.
     Down(Downtime),
-    /// A connection is being opened after `failure_count` consecutive failures. If there were any, most requests
-    /// fail with `cause` instead of waiting for it; see [`ConnectionState::route`].
+    /// A connection is being opened after `failure_count` consecutive failures. Requests wait for it until it is overdue,
+    /// and then fail with `cause`.
     Connecting {
         failure_count: u32,
         cause: Failure,
+        is_overdue: bool,
     },
     /// The connection was idle for too long. All requests wait until it passes a health check or is replaced.
     Checking(Arc<Connection>),
@@ -132,10 +138,8 @@ impl ConnectionState {
 
     /// Decides where a request goes.
     ///
-    /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, unless
-    /// the last connection failed. In that case they fail at once, so that a dead node delays only one caller per
-    /// back-off interval. The touches of held locks always wait: a batch of renewals must heal all of its locks on a
-    /// node that has returned, and not only the first.
+    /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, because the
+    /// node may have returned. Once the connect is overdue, they fail at once.
     pub(super) fn route(&mut self, request: OutgoingRequest) -> Routing {
         debug_assert!(
             self.waiting_requests.is_empty() || self.is_connecting(),
@@ -144,7 +148,7 @@ impl ConnectionState {
         self.send_undos(&request);
         match &self.phase {
             Phase::Up(connection) => return Routing::Ready(connection.clone(), request),
-            Phase::Connecting { failure_count: 1.., cause } if !request.is_touch_of_held_lock() => {
+            Phase::Connecting { is_overdue: true, cause, .. } => {
                 return Routing::Rejected(request, cause.clone());
             }
             Phase::Checking(_) | Phase::Connecting { .. } => {
@@ -218,6 +222,9 @@ impl ConnectionState {
         self.retired_connections
             .retain(|kept| !kept.is_broken() && !Arc::ptr_eq(kept, &connection));
         self.retired_connections.push(connection);
+        if self.retired_connections.len() > MAX_RETIRED_CONNECTIONS {
+            self.retired_connections.remove(0).close(Retention::None);
+        }
     }
 
     /// Retires a connection that has not passed its health check. Commands that are unanswered on it must be undone there.
@@ -227,7 +234,17 @@ impl ConnectionState {
         self.waiting_requests.iter().for_each(|request| self.send_undos(request));
     }
 
-    /// Treats the running connect like one that follows a failure.
+    /// Moves from `Checking` to `Connecting`. Waiting for the connect to finish would hold back the undos, and a release is
+    /// given up once its TTL has passed.
+    fn on_health_check_failed(&mut self, connection: &Arc<Connection>, failure_count: u32) {
+        if matches!(&self.phase, Phase::Checking(current) if Arc::ptr_eq(current, connection)) {
+            self.retire_dead(connection.clone());
+            let cause = Failure::NotConnected;
+            self.phase = Phase::Connecting { failure_count, cause, is_overdue: false };
+        }
+    }
+
+    /// Makes new requests fail with `cause` until the running connect has finished.
     fn on_connect_overdue(&mut self, cause: Failure) {
         let failure_count = match &self.phase {
             Phase::Connecting { failure_count, .. } => (*failure_count).max(1),
@@ -237,7 +254,7 @@ impl ConnectionState {
             }
             Phase::Up(_) | Phase::Down(_) => return,
         };
-        self.phase = Phase::Connecting { failure_count, cause };
+        self.phase = Phase::Connecting { failure_count, cause, is_overdue: true };
     }
 
     /// Moves from `Down` to `Connecting` if the back-off has elapsed. Otherwise returns why there is no connection.
@@ -250,14 +267,14 @@ impl ConnectionState {
         if failure_count > 0 && Instant::now() < *backoff_until {
             return Err(cause);
         }
-        self.phase = Phase::Connecting { failure_count, cause };
+        self.phase = Phase::Connecting { failure_count, cause, is_overdue: false };
         Ok(ConnectAttempt { failure_count, idle_connection: None })
     }
 
     /// Moves from `Connecting` back to `Down`, without a back-off. A connect that had no runtime to finish on
     /// shows nothing about the node, so the next request may start another at once.
     fn cancel_reconnect(&mut self) {
-        let Phase::Connecting { failure_count, cause } = &self.phase else { return };
+        let Phase::Connecting { failure_count, cause, .. } = &self.phase else { return };
         self.phase = Phase::Down(Downtime::without_backoff(cause.clone(), *failure_count));
     }
 
@@ -272,7 +289,7 @@ impl ConnectionState {
         self.is_closing = true;
         // Requests waiting for a health check still need the connection. `ConnectGuard` calls `close` again afterwards.
         if !matches!(self.phase, Phase::Checking(_)) {
-            self.connections().for_each(|connection| connection.close());
+            self.connections().for_each(|connection| connection.close(Retention::UntilExpiry));
         }
     }
 
@@ -323,14 +340,15 @@ impl Shared {
         }
     }
 
-    /// Counts a node of a quorum as failed once its connect has taken the node timeout, so that split votes do not wait
-    /// for it during the whole connect. Until a majority has connected, and on a single node, requests have no alternative
-    /// and keep waiting.
-    async fn mark_down_when_overdue(&self) -> Infallible {
-        if self.duplicates.has_multiple_nodes() {
+    /// Counts a node as failed once its connect has taken the node timeout, so that split votes do not wait for it during
+    /// the whole connect. If the node has not failed before, that needs a connected majority. Without one, requests have no
+    /// alternative and keep waiting.
+    async fn mark_down_when_overdue(&self, failure_count: u32) -> Infallible {
+        let has_failed = failure_count > 0;
+        if has_failed || self.duplicates.has_multiple_nodes() {
             loop {
                 stall_tolerant_timeout(self.context.node_timeout, pending::<()>()).await;
-                if self.duplicates.has_majority_connected() {
+                if has_failed || self.duplicates.has_majority_connected() {
                     break;
                 }
             }
@@ -345,7 +363,7 @@ impl Shared {
     /// and each limited to the node timeout.
     ///
     /// A distant server needs the first try's long timeout. But if that try's packets were dropped, it may not notice for
-    /// seconds that the server is back. A discovery opens many connections, and is not repeated.
+    /// seconds that the server is back. The discovery of a cluster opens many connections, and is not repeated.
     pub(super) async fn hedge<T, F: Future<Output = Result<T, Failure>> + Send>(
         &self,
         mut failure_count: u32,
@@ -365,7 +383,7 @@ impl Shared {
         tokio::select! {
             biased;
             result = Box::pin(connect()) => result,
-            connected = further_tries, if !self.connector.has_failover() => Ok(connected),
+            connected = further_tries, if !self.connector.is_cluster() => Ok(connected),
         }
     }
 
@@ -383,7 +401,13 @@ impl Shared {
         let Some(idle_connection) = idle_connection else {
             return self.open(id, failure_count).await;
         };
-        let mut health_check = pin!(idle_connection.is_alive());
+        let mut health_check = pin!(async {
+            let is_alive = idle_connection.is_alive().await;
+            if !is_alive {
+                lock(&self.state).on_health_check_failed(&idle_connection, failure_count);
+            }
+            is_alive
+        });
         match timeout(self.optional_step_timeout(), &mut health_check).await {
             Ok(true) => return Ok(idle_connection.clone()),
             Ok(false) => return self.open(id, failure_count).await,
@@ -428,7 +452,10 @@ impl Shared {
         };
         match opened {
             RawConnection::Native(stream) => {
-                let connection = new_connection(Some(WriteBuffer::new(stream.writer)));
+                let connection = new_connection(Some(WriteBuffer::new(
+                    stream.writer,
+                    stream.set_reset_on_close,
+                )));
                 let driver = native_driver::NativeDriver::new(
                     connection.clone(),
                     stream.reader,
@@ -515,7 +542,7 @@ impl ConnectGuard {
             biased;
             () = superseded => return,
             opened = shared.connector.with_connect_timeout(shared.context.node_timeout, opened) => opened,
-            never = shared.mark_down_when_overdue() => match never {},
+            never = shared.mark_down_when_overdue(failure_count) => match never {},
             never = shared.keep_timing_out_waiting_requests() => match never {},
         };
         self.result = Some(opened.map_err(|failure| shared.diagnoser.explain_timeout(failure)));
@@ -526,7 +553,7 @@ impl ConnectGuard {
         let Some(Ok(connection)) = self.result.take() else { return };
         let idle_connection = self.connect_attempt.idle_connection.as_ref();
         if !idle_connection.is_some_and(|idle| Arc::ptr_eq(idle, &connection)) {
-            connection.close();
+            connection.close(Retention::None);
         }
     }
 

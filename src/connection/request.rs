@@ -176,15 +176,12 @@ impl OutgoingRequest {
         }
     }
 
-    /// Whether the request may still create a key that would need an undo.
-    pub(super) fn may_grant(&self, now: LeaseInstant) -> bool {
-        matches!(self, Self::Command(claim_cmd) if claim_cmd.command().may_grant() && !claim_cmd.claim.is_finished(now))
-    }
-
-    /// Whether the request extends, renews or heals a lock that was acquired.
-    pub(super) fn is_touch_of_held_lock(&self) -> bool {
-        let Self::Command(claim_cmd) = self else { return false };
-        matches!(claim_cmd.command(), Command::Touch { .. }) && claim_cmd.claim.was_held()
+    /// Returns the claim if the request is an acquire or heal, which may create a key that needs an undo.
+    pub(super) fn granting_claim(&self) -> Option<&Claim> {
+        match self {
+            Self::Command(claim_cmd) if claim_cmd.command().may_grant() => Some(&claim_cmd.claim),
+            _ => None,
+        }
     }
 
     /// Returns the command if it is a release.

@@ -8,12 +8,15 @@ use std::{
 
 use tokio::io::AsyncWrite;
 
+use crate::transport::SetResetOnClose;
+
 /// The write buffer shrinks to this capacity after a burst.
 const MAX_RETAINED_BYTES: usize = 1 << 16;
 
 /// Encoded requests of a native connection, and the write half of its socket.
 pub(super) struct WriteBuffer {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
+    set_reset_on_close: Option<SetResetOnClose>,
     /// The encoded requests. Bytes that have been written stay at the front until the buffer is compacted.
     pub(super) outgoing: Vec<u8>,
     /// How many bytes at the front of `outgoing` have been written.
@@ -23,8 +26,16 @@ pub(super) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    pub(super) fn new(writer: Box<dyn AsyncWrite + Send + Unpin>) -> Self {
-        Self { writer, outgoing: Vec::new(), written_len: 0, is_flushed: true }
+    pub(super) fn new(
+        writer: Box<dyn AsyncWrite + Send + Unpin>,
+        set_reset_on_close: Option<SetResetOnClose>,
+    ) -> Self {
+        Self { writer, set_reset_on_close, outgoing: Vec::new(), written_len: 0, is_flushed: true }
+    }
+
+    /// See [`SetResetOnClose`].
+    pub(super) fn set_reset_on_close(&self, is_on: bool) {
+        self.set_reset_on_close.iter().for_each(|set| set(is_on));
     }
 
     pub(super) const fn unwritten_len(&self) -> usize {

@@ -156,6 +156,7 @@ impl Engine {
                 .with_release_timeout(join(registry.wait_until_drained(), self.turns.flush()))
                 .await;
         }
+        self.quorum.prepare_for_exit();
         registry.unreleased_count()
     }
 
@@ -185,6 +186,7 @@ impl Engine {
             // releases.
             let _waited = self.settings.background.block_on(self.close());
         }
+        self.quorum.prepare_for_exit();
         self.registry.unreleased_count()
     }
 

@@ -91,6 +91,11 @@ impl Quorum {
         self.clients.iter().for_each(NodeClient::close_subscriber);
     }
 
+    /// Keeps the kernel from delivering an unanswered acquire after the process has exited.
+    pub(super) fn prepare_for_exit(&self) {
+        self.clients.iter().for_each(NodeClient::prepare_for_exit);
+    }
+
     /// Sends `command` for `claim` to `nodes` and returns the round number. Validity is measured from `sent_at`.
     ///
     /// Replies are recorded on the claim whether or not the caller waits for them.

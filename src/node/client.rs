@@ -131,6 +131,14 @@ impl NodeClient {
         }
     }
 
+    /// See [`ManagedConnection::prepare_for_exit`].
+    pub(crate) fn prepare_for_exit(&self) {
+        match &self.backend {
+            Backend::Redis(connection, _) => connection.prepare_for_exit(),
+            Backend::Memory(_) => {}
+        }
+    }
+
     /// Whether the connection that carried a reply is still in use.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         match &self.backend {

@@ -19,9 +19,12 @@ use tokio_rustls::client::TlsStream;
 
 #[cfg(feature = "tls-rustls")]
 use super::certificate_files::CertificateFiles;
-use super::credentials::{Credentials, CredentialsProvider, StreamingAdapter};
 #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
 use super::tls;
+use super::{
+    SetResetOnClose,
+    credentials::{Credentials, CredentialsProvider, StreamingAdapter},
+};
 use crate::protocol::error::Failure;
 
 #[cfg(feature = "tls-rustls")]
@@ -80,7 +83,10 @@ impl AuthConfig {
     /// Opens a TLS stream with rustls. Returns `None` if the configuration is not supported here or connecting fails.
     /// The caller then falls back to redis-rs, which either succeeds or reports the cause.
     #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-    pub(super) async fn connect_tls(&self, info: &ConnectionInfo) -> Option<TlsStream<TcpStream>> {
+    pub(super) async fn connect_tls(
+        &self,
+        info: &ConnectionInfo,
+    ) -> Option<(TlsStream<TcpStream>, Option<SetResetOnClose>)> {
         let ConnectionAddr::TcpTls { host, port, insecure: false, tls_params } = info.addr() else {
             return None;
         };
@@ -89,12 +95,17 @@ impl AuthConfig {
             // The certificates are in the caller's own `Client`, which does not expose them.
             return None;
         }
-        tls::connect(host, *port, info.tcp_settings(), certificates).await
+        let stream = tls::connect(host, *port, info.tcp_settings(), certificates).await?;
+        let set_reset_on_close = super::standalone::reset_on_close_setter(stream.get_ref().0);
+        Some((stream, set_reset_on_close))
     }
 
     #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
     #[expect(clippy::unused_async, reason = "matches the signature of the rustls version")]
-    pub(super) async fn connect_tls(&self, _: &redis::ConnectionInfo) -> Option<DuplexStream> {
+    pub(super) async fn connect_tls(
+        &self,
+        _: &redis::ConnectionInfo,
+    ) -> Option<(DuplexStream, Option<SetResetOnClose>)> {
         None
     }
 

@@ -13,10 +13,15 @@ use crate::protocol::resp::{self, ParseError};
 /// The initial capacity of the read buffer.
 const READ_BUFFER_SIZE: usize = 1 << 13;
 
+/// Sets whether closing a socket discards its unacknowledged data and sends a RST (`SO_LINGER` of 0).
+pub(crate) type SetResetOnClose = Box<dyn Fn(bool) + Send + Sync>;
+
 /// A stream to one server that does not go through redis-rs.
 pub(crate) struct NativeStream {
     pub(crate) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Unpin>,
+    /// `None` unless the stream uses TCP.
+    pub(crate) set_reset_on_close: Option<SetResetOnClose>,
     /// Bytes that have been read but not yet parsed.
     pub(crate) received: Vec<u8>,
     pub(super) database: i64,
@@ -29,7 +34,13 @@ impl NativeStream {
         database: i64,
     ) -> Self {
         let received = Vec::with_capacity(READ_BUFFER_SIZE);
-        Self { reader: Box::new(reader), writer: Box::new(writer), received, database }
+        Self {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+            set_reset_on_close: None,
+            received,
+            database,
+        }
     }
 
     /// Authenticates, selects the database and sends `CLIENT SETINFO`, all in one write.

@@ -44,6 +44,7 @@ use tokio::{sync::Semaphore, time::Instant};
 
 #[cfg(feature = "cluster")]
 use self::cluster::Cluster;
+pub(crate) use self::handshake::SetResetOnClose;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
 use self::{auth::AuthConfig, diagnose::ConnectDiagnoser, redis_rs::RawConnection, url::Target};
@@ -440,8 +441,9 @@ impl Connector {
             #[cfg(test)]
             Self::Simulated(server) if server.randomly_use_native_driver() => {
                 let settings = RedisConnectionInfo::default();
-                let stream = server.open_stream().await?;
-                Ok(RawConnection::Native(standalone::handshake(&settings, stream, split).await?))
+                let (stream, set_reset) = server.open_stream().await?;
+                let stream = standalone::handshake(&settings, split(stream), Some(set_reset));
+                Ok(RawConnection::Native(stream.await?))
             }
             #[cfg(test)]
             Self::Simulated(server) => {

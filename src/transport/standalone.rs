@@ -21,8 +21,13 @@ use tokio::{
 };
 
 use super::{
-    auth::AuthConfig, credentials::StreamingAdapter, diagnose::ConnectDiagnoser, dns,
-    handshake::NativeStream, redis_rs::RawConnection, trust_store,
+    auth::AuthConfig,
+    credentials::StreamingAdapter,
+    diagnose::ConnectDiagnoser,
+    dns,
+    handshake::{NativeStream, SetResetOnClose},
+    redis_rs::RawConnection,
+    trust_store,
 };
 use crate::protocol::error::Failure;
 
@@ -149,17 +154,20 @@ async fn connect_native(
     let connected = match info.addr() {
         ConnectionAddr::Tcp(host, port) => {
             match connect_tcp(host, *port, info.tcp_settings()).await {
-                Ok(stream) => handshake(settings, stream, TcpStream::into_split).await,
+                Ok(stream) => {
+                    let set_reset = reset_on_close_setter(&stream);
+                    handshake(settings, stream.into_split(), set_reset).await
+                }
                 Err(error) => Err(error.into()),
             }
         }
         #[cfg(unix)]
         ConnectionAddr::Unix(path) => match UnixStream::connect(path).await {
-            Ok(stream) => handshake(settings, stream, UnixStream::into_split).await,
+            Ok(stream) => handshake(settings, stream.into_split(), None).await,
             Err(error) => Err(error.into()),
         },
         _ => match auth.connect_tls(info).await {
-            Some(stream) => handshake(settings, stream, split).await,
+            Some((stream, set_reset)) => handshake(settings, split(stream), set_reset).await,
             None => return None,
         },
     };
@@ -185,18 +193,27 @@ pub(super) async fn connect_tcp(
     Ok(stream)
 }
 
-/// Splits the stream and performs the Redis handshake on it.
-pub(super) async fn handshake<S, R, W>(
+/// The stream is split and may be wrapped in TLS, so the setter has a descriptor of its own for the socket. Returns `None`
+/// if the process has no descriptor left.
+pub(super) fn reset_on_close_setter(stream: &TcpStream) -> Option<SetResetOnClose> {
+    let socket = SockRef::from(stream).try_clone().ok()?;
+    Some(Box::new(move |is_on| {
+        // This fails only if the connection has already ended.
+        let _set = socket.set_linger(is_on.then_some(Duration::ZERO));
+    }))
+}
+
+/// Performs the Redis handshake on the two halves of a stream.
+pub(super) async fn handshake(
     settings: &RedisConnectionInfo,
-    stream: S,
-    split: impl FnOnce(S) -> (R, W),
-) -> RedisResult<NativeStream>
-where
-    R: AsyncRead + Send + Unpin + 'static,
-    W: AsyncWrite + Send + Unpin + 'static,
-{
-    let (reader, writer) = split(stream);
-    let mut stream = NativeStream::new(reader, writer, settings.db());
+    (reader, writer): (
+        impl AsyncRead + Send + Unpin + 'static,
+        impl AsyncWrite + Send + Unpin + 'static,
+    ),
+    set_reset_on_close: Option<SetResetOnClose>,
+) -> RedisResult<NativeStream> {
+    let mut stream =
+        NativeStream { set_reset_on_close, ..NativeStream::new(reader, writer, settings.db()) };
     stream.handshake(settings).await?;
     Ok(stream)
 }

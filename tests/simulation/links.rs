@@ -30,12 +30,17 @@ impl Links {
 
     /// Silently drops all traffic on the link's connections, and blocks new connections until [`restore`](Self::restore).
     pub(super) fn cut(&self, process: &Process, server: &Server) {
-        self.update(process, server, |link| link.is_cut = true);
+        self.block(process, server);
         for conn in server.conns() {
             if conn.process.as_ref().is_some_and(|other| other.name == process.name) {
                 conn.blackhole(true, true);
             }
         }
+    }
+
+    /// Blocks new connections until [`restore`](Self::restore).
+    pub(super) fn block(&self, process: &Process, server: &Server) {
+        self.update(process, server, |link| link.is_cut = true);
     }
 
     /// Allows new connections. Those that existed when the link was cut keep dropping their traffic.

@@ -60,9 +60,10 @@ use self::{
 /// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
 /// Seeds that once failed. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 22] = [
-    18, 35, 64, 157, 187, 262, 333, 649, 1253, 2081, 4548, 5625, 89067, 910_447, 911_661, 920_544,
-    1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805, 2_710_496,
+const REGRESSION_SEEDS: [u64; 25] = [
+    18, 35, 64, 157, 187, 262, 333, 649, 1184, 1253, 2081, 4548, 5625, 89067, 910_447, 911_661,
+    920_544, 1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805, 2_710_496, 3_100_525,
+    3_101_135,
 ];
 
 #[test]
@@ -184,6 +185,11 @@ fn progress_no_false_outage_on_healthy_nodes() {
 #[test]
 fn progress_no_false_outage_with_failed_minority() {
     simulate(Kind::Progress(Scenario::CallsWithFailedMinority));
+}
+
+#[test]
+fn progress_manager_recovers_from_outage() {
+    simulate(Kind::Progress(Scenario::Recovery));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use super::{
     resp::{Value, take_command},
     server::{Server, released_by},
 };
-use crate::rt::lock;
+use crate::{rt::lock, transport::SetResetOnClose};
 
 /// The idle time after which a connection is checked with a PING. Shorter than in production, so that it happens often.
 pub(crate) const IDLE_CHECK_AFTER: Duration = Duration::from_millis(400);
@@ -87,14 +87,16 @@ impl Server {
         info: RedisConnectionInfo,
         config: AsyncConnectionConfig,
     ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
-        let stream = self.open_stream().await?;
+        let (stream, _) = self.open_stream().await?;
         let (connection, driver) =
             MultiplexedConnection::new_with_config(&info, stream, config).await?;
         Ok((connection, tokio::spawn(in_this_process(driver))))
     }
 
     /// Opens a byte stream to this server.
-    pub(crate) async fn open_stream(self: &Arc<Self>) -> RedisResult<DuplexStream> {
+    pub(crate) async fn open_stream(
+        self: &Arc<Self>,
+    ) -> RedisResult<(DuplexStream, SetResetOnClose)> {
         let sim = &self.sim;
         sleep(sim.connect_delay()).await;
         sim.links.cross(&self.name).await;
@@ -103,8 +105,12 @@ impl Server {
         }
         let (client_end, server_end) = duplex(BUFFER_SIZE);
         let guard = ConnGuard { server: self.clone(), conn: Conn::new(self) };
+        let conn = Arc::downgrade(&guard.conn);
+        let set_reset_on_close = move |is_on| {
+            conn.upgrade().iter().for_each(|conn| lock(&conn.state).resets_on_close = is_on);
+        };
         tokio::spawn(serve(guard, server_end));
-        Ok(client_end)
+        Ok((client_end, Box::new(set_reset_on_close)))
     }
 }
 
@@ -134,6 +140,8 @@ struct State {
     drops_replies: bool,
     /// Nothing is delivered before this time.
     stalled_until: Option<Instant>,
+    /// Whether the client has set `SO_LINGER` to 0.
+    resets_on_close: bool,
 }
 
 impl Conn {
@@ -203,6 +211,21 @@ impl Conn {
         state.stalled_until = state.stalled_until.max(Some(deadline));
         drop(state);
         self.wake();
+    }
+
+    /// Handles the client's close while a stall holds back its commands. The kernel goes on retransmitting them, one segment
+    /// first, and the reply to that draws a RST which discards the others. With `SO_LINGER` at 0, it discards them all.
+    fn on_client_close(&self) {
+        let mut state = lock(&self.state);
+        if state.inbound.is_empty() || state.stalled_until.is_none_or(|end| end <= Instant::now()) {
+            return;
+        }
+        let (sim, count) = (&self.server.sim, state.inbound.len());
+        let delivered = if state.resets_on_close { 0 } else { 1 + sim.rng.index(count) };
+        let message =
+            format_args!("{self} is closed, and delivers {delivered} of {count} commands");
+        sim.trace.log(&self.server.name, message);
+        state.inbound.drain(delivered..).for_each(|(_, args)| self.on_command_lost(&args));
     }
 
     /// Queues a reply or a push message for delivery to the client.
@@ -292,7 +315,7 @@ impl Drop for ConnGuard {
     }
 }
 
-/// Serves a connection until it breaks, or until the client has closed it and all its commands have run.
+/// Serves a connection until it breaks, or until the client has closed it and its remaining commands have run.
 async fn serve(guard: ConnGuard, mut stream: DuplexStream) {
     let ConnGuard { server, conn } = &guard;
     let mut buffer = Vec::new();
@@ -327,6 +350,9 @@ async fn serve(guard: ConnGuard, mut stream: DuplexStream) {
             read = stream.read_buf(&mut buffer), if !eof => {
                 eof = read.is_ok_and(|count| count == 0);
                 conn.receive(&mut buffer);
+                if eof {
+                    conn.on_client_close();
+                }
             }
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }

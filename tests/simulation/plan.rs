@@ -170,7 +170,7 @@ impl Plan {
     /// Restricts the plan to quorums that tolerate a failure. Most of the latency comes from the distances of the links.
     fn for_progress(self, scenario: Scenario, rng: &SimRng) -> Self {
         Self {
-            nodes: *rng.pick(&[3, 5]),
+            nodes: *rng.pick(if scenario == Scenario::Recovery { &[1, 3, 5] } else { &[3, 5][..] }),
             processes: 2 + rng.index(4),
             keys: progress::all_keys(),
             skew: *rng.pick(&[0, 5_000]),

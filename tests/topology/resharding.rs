@@ -111,3 +111,20 @@ fn tryagain_count(servers: &[Server]) -> u64 {
     };
     servers.iter().map(count_on).sum()
 }
+
+/// A removed server forgets the cluster, and replies `CLUSTERDOWN` instead of redirecting.
+#[tokio::test]
+async fn idle_manager_finds_slot_of_removed_server() {
+    let cluster = Cluster::with_masters(2);
+    let removed = cluster.master_for("k");
+    let seed = cluster.servers.iter().find(|server| server.port() != removed.port()).unwrap();
+    let builder = LockManager::single(format!("redis-cluster://{}", seed.name()));
+    let manager = builder.node_timeout(secs(10)).outage_patience(LONG_TTL).build().unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(LONG_TTL).acquire()).await.unwrap();
+    let migration = cluster.start_migration("k");
+    migration.migrate_all_keys();
+    migration.finish();
+    removed.command(&["CLUSTER", "RESET", "SOFT"]);
+    with_timeout(guard.extend(2 * LONG_TTL)).await.unwrap();
+    assert!(seed.pttl("k").unwrap() > LONG_TTL);
+}

@@ -7,7 +7,7 @@ use redlatch::{
 use crate::cluster_fixture::wait_until;
 use crate::contention::assert_readers_share_lock;
 use crate::notices::assert_notice_hands_over;
-use crate::sentinel_fixture::{MASTER_NAME, Sentinels, role};
+use crate::sentinel_fixture::{MASTER_NAME, Sentinels, fixed_sentinel, role};
 use crate::support::{Events, Proxy, Server, eventually, millis, secs, with_timeout};
 
 #[tokio::test]
@@ -307,4 +307,22 @@ async fn acquire_on_new_master(fixture: &Sentinels, manager: &LockManager) -> Lo
     let guard = acquired.unwrap();
     assert_eq!(fixture.servers[1].get("k").as_deref(), Some(guard.owner_token().as_str()));
     guard
+}
+
+/// The first try would wait for the Sentinel for three quarters of the connect timeout, and then fail.
+#[tokio::test]
+async fn unanswered_connection_to_sentinel_is_tried_again_during_connect() {
+    let master = Server::start();
+    let sentinel = fixed_sentinel(&master, 1);
+    let proxy = Proxy::start(&sentinel);
+    let url = format!("{}/{MASTER_NAME}", proxy.url().replace("redis:", "redis-sentinel:"));
+    let manager = LockManager::single(url).node_timeout(secs(2)).build().unwrap();
+    proxy.drop_requests();
+    assert!(manager.ping().await[0].round_trip().is_err());
+    proxy.heal();
+    // No request follows, so only the running connect can reach the master.
+    let accepted = master.accepted();
+    eventually("the Sentinel gets another connection", async || proxy.accepted() > 1).await;
+    eventually("the master gets a connection", async || master.accepted() > accepted).await;
+    drop(with_timeout(manager.lock("k").acquire()).await.unwrap());
 }

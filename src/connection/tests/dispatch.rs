@@ -97,7 +97,7 @@ fn broken_cluster_shard_causes_no_backoff() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retired_connection_stays_open_only_while_acquire_may_need_undo() {
+async fn retired_connection_stays_open_only_for_unanswered_acquire() {
     for (request, stays_open) in [(ACQUIRE, true), (RELEASE, false)] {
         let connection = driverless(SINGLE_SERVER);
         let claim = claim();
@@ -110,8 +110,48 @@ async fn retired_connection_stays_open_only_while_acquire_may_need_undo() {
             (stays_open, !stays_open)
         );
         claim.finish();
-        assert!(pipeline.is_done());
+        assert_eq!(pipeline.is_done(), !stays_open, "the server may still grant the acquire");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connection_waits_for_acquire_until_ttl_has_passed() {
+    let (connection, _server) = connection(1 << 10);
+    send(&connection, command(&claim(), ACQUIRE));
+    connection.close(Retention::UntilExpiry);
+    sleep(TTL / 2).await;
+    assert!(!connection.is_broken());
+    sleep(TTL).await;
+    assert!(connection.is_broken());
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_resets_socket_only_if_acquire_is_unanswered() {
+    for (request, resets) in [(ACQUIRE, true), (RELEASE, false)] {
+        let setting = Arc::new(Mutex::new(None));
+        let recorded = setting.clone();
+        let set_reset_on_close = Box::new(move |is_on| *lock(&recorded) = Some(is_on));
+        let buffer = WriteBuffer::new(Box::new(tokio::io::sink()), Some(set_reset_on_close));
+        let connection =
+            Connection::new(node_context(), 0, ADMITTED, SINGLE_SERVER, None, Some(buffer));
+        send(&connection, command(&claim(), request));
+        connection.fail_all(&Failure::closed(), &mut Deferred::default());
+        assert_eq!(*lock(&setting), Some(resets));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clusterdown_replaces_only_old_connection_and_without_backoff() {
+    let connection = driverless(CLUSTER);
+    for seq in 0..2 {
+        assert!(connection.is_open());
+        send(&connection, query_request());
+        let error = redis::make_extension_error("CLUSTERDOWN".into(), None);
+        let replies = Ok([Err(error.into())].into());
+        connection.on_replies(seq, replies, clock::now(), &mut Deferred::default()).unwrap();
+        sleep(crate::connection::dispatch::MIN_CLUSTER_CONNECTION_AGE).await;
+    }
+    assert_eq!(connection.retirement().unwrap().failure_count, 0);
 }
 
 #[tokio::test(start_paused = true)]

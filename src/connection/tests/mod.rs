@@ -23,7 +23,7 @@ use super::{
     context::{Deferred, ReachabilityLog},
     established::Connection,
     native_driver::NativeDriver,
-    pipeline::{BATCH_THRESHOLD, FLUSH_BYTES, MAX_IN_FLIGHT},
+    pipeline::{BATCH_THRESHOLD, FLUSH_BYTES, MAX_IN_FLIGHT, Retention},
     write_buffer::WriteBuffer,
     *,
 };
@@ -103,7 +103,7 @@ fn send(connection: &Connection, request: OutgoingRequest) {
 fn connection(capacity: usize) -> (Arc<Connection>, DuplexStream) {
     let (client, server) = duplex(capacity);
     let (reader, writer) = split(client);
-    let buffer = WriteBuffer::new(Box::new(writer));
+    let buffer = WriteBuffer::new(Box::new(writer), None);
     let connection =
         Connection::new(node_context(), 0, ADMITTED, SINGLE_SERVER, None, Some(buffer));
     let driver = NativeDriver::new(connection.clone(), reader, Vec::new());
@@ -206,7 +206,7 @@ async fn closed_connection_ends_after_last_awaited_reply() {
     let (connection, mut server) = connection(32);
     let call = get(&connection, &[1]);
     assert_receives(&mut server, 1..2).await;
-    connection.close();
+    connection.close(Retention::UntilExpiry);
     assert_receives_nothing(&mut server).await;
     server.write_all(b":1\r\n").await.unwrap();
     assert_eq!(numbers(call.await), [1]);

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     LockManager, Node,
-    connection::reconnect::{ConnectAttempt, Downtime},
+    connection::reconnect::{ConnectAttempt, Downtime, MAX_RETIRED_CONNECTIONS},
 };
 
 /// A managed connection to the first of two nodes. Its server replies only if the test does so.
@@ -149,7 +149,9 @@ fn close_reaches_current_and_unbroken_retired_connections() {
         "another thread has replaced it"
     );
     state.close();
-    let closing = all.each_ref().map(|connection| lock(&connection.pipeline).is_closing);
+    let closing = all
+        .each_ref()
+        .map(|connection| lock(&connection.pipeline).retention == Retention::UntilExpiry);
     assert_eq!(closing, [false, true, true, true]);
 }
 
@@ -160,4 +162,18 @@ async fn turn_is_given_up_during_health_check() {
     lock(&fixture.managed.shared.state).phase = Phase::Checking(connection);
     assert!(fixture.managed.post(&claim().identity, Command::LeaveTurn { since: 1 }).is_some());
     assert!(matches!(server.read_u8().now_or_never(), Some(Ok(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn oldest_retired_connection_is_closed_beyond_limit() {
+    let mut state = ConnectionState::new();
+    let retired: Vec<_> = (0..=MAX_RETIRED_CONNECTIONS).map(|_| connection(1 << 10)).collect();
+    for (connection, _server) in &retired {
+        send(connection, command(&claim(), ACQUIRE));
+        connection.mark_replaced();
+        state.keep_retired(connection.clone());
+    }
+    sleep(2 * TTL).await;
+    let closed = retired.iter().map(|(connection, _server)| connection.is_broken());
+    assert!(closed.eq((0..=MAX_RETIRED_CONNECTIONS).map(|index| index == 0)));
 }

@@ -10,7 +10,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn buffer_is_not_flushed_while_writer_holds_bytes() {
     let (client, mut server) = duplex(4);
-    let mut buffer = WriteBuffer::new(Box::new(BufWriter::new(client)));
+    let mut buffer = WriteBuffer::new(Box::new(BufWriter::new(client)), None);
     let mut cx = Context::from_waker(Waker::noop());
     buffer.outgoing.extend(b"12345678");
     assert!(!buffer.is_flushed());
@@ -22,7 +22,7 @@ async fn buffer_is_not_flushed_while_writer_holds_bytes() {
 #[tokio::test]
 async fn buffer_is_compacted_once_more_than_half_is_written() {
     let (client, mut server) = duplex(25);
-    let mut buffer = WriteBuffer::new(Box::new(client));
+    let mut buffer = WriteBuffer::new(Box::new(client), None);
     buffer.outgoing.extend([0; 100]);
     for retained in [100, 100, 25] {
         assert!(buffer.write(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -40,7 +40,7 @@ async fn inline_write_wakes_driver_only_to_start_timer() {
         ADMITTED,
         true,
         None,
-        Some(WriteBuffer::new(Box::new(sink()))),
+        Some(WriteBuffer::new(Box::new(sink()), None)),
     );
     for is_woken in [true, false] {
         lock(&connection.pipeline).driver_waker = Some(Waker::noop().clone());
@@ -64,7 +64,7 @@ async fn write_mode_later_buffers_until_flush() {
 async fn driver_yields_once_before_writing_batch() {
     for (calls, polls) in [(BATCH_THRESHOLD - 1, 1), (BATCH_THRESHOLD, 2)] {
         let (reader, _server) = duplex(1);
-        let buffer = WriteBuffer::new(Box::new(sink()));
+        let buffer = WriteBuffer::new(Box::new(sink()), None);
         let connection = Connection::new(node_context(), 0, ADMITTED, true, None, Some(buffer));
         let mut driver = pin!(NativeDriver::new(connection.clone(), reader, Vec::new()).run());
         assert!((0..calls).all(|_| connection.send(query_request(), WriteMode::Later).is_ok()));

@@ -29,8 +29,9 @@ use crate::{
     types::{backoff::Backoff, retry::jitter},
 };
 
-/// The delays between the release rounds of one claim.
-const BACKOFF: Backoff = Backoff::from_millis(20, 1_000);
+/// The delays between the release rounds of one claim. Jitter adds up to as much again, so a node that has returned gets
+/// its release within a second of the reconnect.
+const BACKOFF: Backoff = Backoff::from_millis(20, 500);
 /// Maximum number of releases to retry before yielding to other work.
 const MAX_RETRIES_PER_PASS: usize = 256;
 
@@ -185,7 +186,7 @@ impl RetryQueue {
     }
 }
 
-/// The delay after `rounds` failed release rounds. It doubles from 20 ms up to 1 s.
+/// The delay after `rounds` failed release rounds.
 fn retry_delay(rounds: u32) -> Duration {
     BACKOFF.delay(rounds.saturating_sub(1))
 }

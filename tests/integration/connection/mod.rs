@@ -8,8 +8,11 @@ mod diagnosis;
 mod half_open;
 mod lost_login;
 mod nodes;
+#[cfg(target_os = "linux")]
+mod partition;
 mod pipelining;
 mod reconnect;
+mod recovery;
 mod reply_matching;
 mod resource_limits;
 mod slow_connect;

@@ -1,15 +1,15 @@
 //! No false outage: while a majority of the nodes is healthy, no call on a held lock fails with `Unavailable`.
 //!
 //! A lock is won in a race, or while a minority is down, so it often has a bare majority. While it is healed and renewed,
-//! hosts extend, inspect, join, adopt and release it.
+//! hosts extend, inspect, join, adopt and release it. They also send bursts of requests for free keys and sets.
 //!
 //! # Conditions
 //!
 //! With all nodes healthy there are none, and rivals keep trying throughout. With a stopped or hung minority, these are the
 //! exceptions of promise 3 in `docs/promises.md`:
 //!
-//! 1. **An extend needs nodes that can be healed.** Rivals have stopped trying, and their attempts are undone. A lock with
-//!    a chosen owner or an adopted one must already *stand*: a majority of working nodes has its key with exactly its token.
+//! 1. **An extend needs nodes that can be healed.** Rivals have stopped trying, and their attempts are undone. If a counter
+//!    has moved, a lock with a chosen owner must already *stand*: a majority of working nodes has its key with exactly its token.
 //! 2. **Joining, adoption and `complete` need a lock that stands,** because they do not heal.
 //! 3. **A release needs a majority that the lock has reached.** A node that was down at the grant counts after an extend.
 
@@ -53,28 +53,31 @@ pub(super) async fn use_locks(sim: Arc<Sim>, nodes: Nodes) {
         Deployment::start(sim.clone(), |builder| builder.ttl(TTL).node_timeout(NODE_TIMEOUT)).await;
     let rng = &sim.rng;
     for _ in 0..LOCKS_PER_SCHEDULE {
+        deployment.send_burst(rng.pick(&deployment.hosts)).await;
         let kinds = [Kind::Generated, Kind::ChosenOwner, Kind::Reader];
         let kind = if sim.plan.unfenced { Kind::Generated } else { *rng.pick(&kinds) };
-        let has_missed_nodes = rng.chance(25);
-        let (host, guard) = match has_missed_nodes {
-            true => deployment.win_during_outage(kind).await,
-            false => deployment.win_against_rival(kind).await,
+        let missed_nodes = if rng.chance(25) { deployment.random_minority() } else { Vec::new() };
+        let (host, guard) = match &missed_nodes[..] {
+            [] => deployment.win_against_rival(kind).await,
+            nodes => deployment.win_during_outage(kind, nodes).await,
         };
         let mut held = Held { deployment: &deployment, host, kind, failed_nodes: Vec::new() };
         if nodes == Nodes::FailedMinority {
             sleep(MAX_ROUND_TRIP).await;
             held.failed_nodes = deployment.random_minority();
             deployment.fail(&held.failed_nodes, *rng.pick(&[Fault::Stop, Fault::Hang]));
+            if rng.chance(50) {
+                deployment.send_burst(rng.pick(&deployment.hosts)).await;
+            }
         }
         tokio::select! {
             biased;
-            () = held.use_and_end(guard, has_missed_nodes) => {}
+            () = held.use_and_end(guard, missed_nodes) => {}
             () = held.try_as_rival(), if nodes == Nodes::AllHealthy && rng.chance(50) => {}
         }
         deployment.recover(&held.failed_nodes);
         // A failed node may have missed the release, so wait for the longest TTL.
         sleep(4 * TTL).await;
-        deployment.connect().await;
     }
 }
 
@@ -117,13 +120,13 @@ impl Deployment {
         }
     }
 
-    async fn win_during_outage(&self, kind: Kind) -> (&Host, LockGuard) {
-        let (host, nodes) = (self.sim.rng.pick(&self.hosts), self.random_minority());
-        self.fail(&nodes, Fault::Stop);
+    async fn win_during_outage(&self, kind: Kind, nodes: &[usize]) -> (&Host, LockGuard) {
+        let host = self.sim.rng.pick(&self.hosts);
+        self.fail(nodes, Fault::Stop);
         // A node whose connection broke under the acquire may have granted it, and is healed only after a majority's reply.
         self.connect().await;
         let guard = self.win(host, kind).await;
-        self.recover(&nodes);
+        self.recover(nodes);
         sleep(RECONNECT_TIME).await;
         (host, guard)
     }
@@ -134,63 +137,70 @@ impl Deployment {
 }
 
 impl Held<'_> {
-    async fn use_and_end(&self, guard: LockGuard, mut has_missed_nodes: bool) {
+    async fn use_and_end(&self, guard: LockGuard, mut missed_nodes: Vec<usize>) {
         let rng = &self.deployment.sim.rng;
         let other = self.deployment.next_host(self.host);
         for _ in 0..rng.range(0..4) {
             let max_delay = *rng.pick(&[1, 30, 100]);
             sleep(rng.millis(0..max_delay)).await;
             if rng.chance(85) {
-                has_missed_nodes = false;
+                missed_nodes.clear();
                 // Several extends with different TTLs may overlap.
                 let second = async {
                     if rng.chance(30) {
                         sleep(rng.millis(0..10)).await;
-                        self.extend(self.host, &guard, self.kind == Kind::ChosenOwner).await;
+                        self.extend(self.host, &guard).await;
                     }
                 };
-                tokio::join!(
-                    self.extend(self.host, &guard, self.kind == Kind::ChosenOwner),
-                    second
-                );
+                tokio::join!(self.extend(self.host, &guard), second);
             } else {
-                self.call(other, "inspect", false, other.manager.inspect(KEY)).await;
+                self.call(other, "inspect", || false, other.manager.inspect(KEY)).await;
             }
         }
         let (owner, stands) = (guard.owner_token().clone(), self.stands(&guard));
         match rng.range(0..5) {
             0 if self.kind == Kind::ChosenOwner => {
                 let request = other.manager.lock(KEY).owner(owner).wait_timeout(4 * NODE_TIMEOUT);
-                let joined = self.call(other, "join", !stands, request.acquire_or_extend()).await;
+                let joined =
+                    self.call(other, "join", || !stands, request.acquire_or_extend()).await;
                 self.extend_and_release(other, joined).await;
                 self.host.process.enter(|| drop(guard));
             }
             1 if self.kind != Kind::Reader => {
                 let ticket = self.host.process.enter(|| guard.into_ticket());
-                let adopted = self.call(other, "adopt", !stands, other.manager.adopt(ticket)).await;
+                let adopted =
+                    self.call(other, "adopt", || !stands, other.manager.adopt(ticket)).await;
                 self.extend_and_release(other, adopted).await;
             }
             2 => {
                 self.host.process.enter(|| guard.forget());
-                self.call(other, "release by owner", false, other.manager.release(KEY, &owner))
+                self.call(other, "release by owner", || false, other.manager.release(KEY, &owner))
                     .await;
             }
             3 if self.kind != Kind::Reader => {
-                self.call(self.host, "complete", !stands, guard.complete(TTL)).await;
+                self.call(self.host, "complete", || !stands, guard.complete(TTL)).await;
             }
-            _ => drop(self.call(self.host, "release", has_missed_nodes, guard.release()).await),
+            _ => {
+                let is_reached = |node: &usize| {
+                    !missed_nodes.contains(node) && !self.failed_nodes.contains(node)
+                };
+                let reached_count = (0..self.deployment.servers.len()).filter(is_reached).count();
+                let is_exception = reached_count < self.deployment.majority_size();
+                self.call(self.host, "release", || is_exception, guard.release()).await;
+            }
         }
     }
 
     async fn extend_and_release(&self, host: &Host, guard: Option<LockGuard>) {
         let Some(guard) = guard else { return };
-        self.extend(host, &guard, true).await;
-        self.call(host, "release", false, guard.release()).await;
+        self.extend(host, &guard).await;
+        self.call(host, "release", || false, guard.release()).await;
     }
 
-    async fn extend(&self, host: &Host, guard: &LockGuard, must_stand: bool) {
+    async fn extend(&self, host: &Host, guard: &LockGuard) {
         let ttl = TTL * *self.deployment.sim.rng.pick(&[1, 2, 6]) / 2;
-        let is_exception = must_stand && !self.stands(guard);
+        let must_heal = self.kind == Kind::ChosenOwner && !self.stands(guard);
+        let is_exception = || must_heal && self.has_moved_counter(guard);
         self.call(host, "try_extend", is_exception, guard.try_extend(ttl)).await;
     }
 
@@ -199,7 +209,7 @@ impl Held<'_> {
         &self,
         host: &Host,
         name: &str,
-        is_exception: bool,
+        is_exception: impl Fn() -> bool,
         call: impl Future<Output = Result<T>>,
     ) -> Option<T> {
         let oracle = &self.deployment.sim.oracle;
@@ -208,7 +218,7 @@ impl Held<'_> {
         self.deployment.log(host, format_args!("{name}: {:?}", result.as_ref().map(drop)));
         if let Err(error) = &result {
             oracle.check_cause(error);
-            let may_fail = is_exception && !self.failed_nodes.is_empty();
+            let may_fail = is_exception() && !self.failed_nodes.is_empty();
             oracle.check(may_fail || !error.is_unavailable(), || {
                 format!("false outage in {name} of a {:?} lock: {error}", self.kind)
             });
@@ -228,13 +238,21 @@ impl Held<'_> {
         agreeing.count() >= self.deployment.majority_size()
     }
 
+    /// Whether the counter of a working node is beyond the lock's token.
+    fn has_moved_counter(&self, guard: &LockGuard) -> bool {
+        self.deployment.servers.iter().enumerate().any(|(node, server)| {
+            !self.failed_nodes.contains(&node)
+                && server.value_and_counter(KEY).1 > guard.fencing_token().get()
+        })
+    }
+
     /// Tries to take the lock, until this future is dropped.
     async fn try_as_rival(&self) {
         let (rival, rng) = (self.deployment.next_host(self.host), &self.deployment.sim.rng);
         loop {
             sleep(rng.millis(0..40)).await;
             let attempt = rival.manager.lock(KEY).try_acquire();
-            let guard = self.call(rival, "try_acquire", false, attempt).await;
+            let guard = self.call(rival, "try_acquire", || false, attempt).await;
             rival.process.enter(|| drop(guard));
         }
     }

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use crate::{
     LockManager, LockManagerBuilder, Node,
-    simulation::{process::Process, server::Server, world::Sim},
+    simulation::{network::Conn, process::Process, server::Server, world::Sim},
     types::validity::majority_size,
 };
 
@@ -44,6 +44,8 @@ pub(super) enum Fault {
     Partition,
     /// The host with this index does not reach the server, but the others do.
     PartitionFrom(usize),
+    /// A partition that the caller ends after this time. TCP retransmits what was lost, up to as long again after that.
+    Delay(Duration),
 }
 
 impl Deployment {
@@ -136,6 +138,13 @@ impl Deployment {
                 Fault::Hang => server.set_hung(true),
                 Fault::Partition => self.hosts.iter().for_each(cut),
                 Fault::PartitionFrom(host) => cut(&self.hosts[host]),
+                Fault::Delay(length) => {
+                    self.hosts.iter().for_each(|host| self.sim.links.block(&host.process, server));
+                    let max_backoff = u64::try_from(length.as_millis()).expect("fits in u64");
+                    let stall =
+                        |conn: Arc<Conn>| conn.stall(length + self.sim.rng.millis(0..max_backoff));
+                    server.conns().into_iter().for_each(stall);
+                }
             }
         }
     }

@@ -1,10 +1,10 @@
 //! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), a waiter is
-//! served in time ([`waiting`], [`waiting_readers`]) and in [`order`], an ended lock is removed ([`cleanup`]), and no call
-//! reports a false outage ([`availability`]).
+//! served in time ([`waiting`], [`waiting_readers`]) and in [`order`], an ended lock is removed ([`cleanup`]), no call
+//! reports a false outage ([`availability`]), and a real one leaves nothing behind ([`recovery`]).
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
-//! They run on three or five nodes, and those for waiters also on one. Each process is at a different distance from each
+//! They run on three or five nodes, and those for waiters and recovery also on one. Each process is at a different distance from each
 //! node, and uses the public API.
 //!
 //! `scripts/test --simulation progress_` runs them all, and `progress_waits` those for waiters.
@@ -14,6 +14,7 @@ mod cleanup;
 mod deployment;
 mod observations;
 mod order;
+mod recovery;
 mod subject;
 mod survival;
 mod waiting;
@@ -59,10 +60,12 @@ pub(super) enum Scenario {
     LimitedRetries,
     /// Hosts begin to wait one after another, behind a long hold.
     Order,
+    /// Hosts make calls during an outage, and a burst of calls after it.
+    Recovery,
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
@@ -76,6 +79,7 @@ impl Scenario {
         Self::ManyReaders,
         Self::LimitedRetries,
         Self::Order,
+        Self::Recovery,
     ];
 
     pub(super) const fn checks_waits(self) -> bool {
@@ -108,5 +112,6 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::ManyReaders => waiting_readers::write_periodically(sim).await,
         Scenario::LimitedRetries => waiting_readers::write_with_limited_retries(sim).await,
         Scenario::Order => order::queue_behind_holder(sim).await,
+        Scenario::Recovery => recovery::call_after_outage(sim).await,
     }
 }
