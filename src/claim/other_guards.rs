@@ -22,7 +22,7 @@ pub(crate) struct OtherGuards {
 enum ReleaseOrder {
     #[default]
     Unblocked,
-    /// That call's release has not been confirmed yet.
+    /// That call's release has no result yet.
     Blocked,
     /// The same, and this claim has been withdrawn since.
     Deferred,
@@ -57,6 +57,10 @@ impl ClaimState {
             self.other_guards.release_order = ReleaseOrder::Deferred;
         }
         is_blocked
+    }
+
+    pub(crate) fn is_release_deferred(&self) -> bool {
+        self.other_guards.release_order == ReleaseOrder::Deferred
     }
 
     /// Returns `true` if the release was deferred, so that the caller must send it.

@@ -53,7 +53,7 @@ pub(super) struct Pipeline {
     pub(super) failure_count: u32,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// Anything but the default means that no new requests will come. This can happen in any status.
+    /// Anything but `UntilAnswered` means that no new requests will come. This can happen in any status.
     pub(super) retention: Retention,
     /// `None` if the driver has already been woken, or has not been polled yet.
     pub(super) driver_waker: Option<Waker>,

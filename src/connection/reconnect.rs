@@ -80,7 +80,8 @@ pub(super) enum Phase {
         cause: Failure,
         is_overdue: bool,
     },
-    /// The connection was idle for too long. All requests wait until it passes a health check or is replaced.
+    /// The connection was idle for too long. Requests wait until it passes a health check or is replaced. Only commands
+    /// that are posted, which no release depends on, are sent meanwhile.
     Checking(Arc<Connection>),
 }
 
@@ -355,6 +356,12 @@ impl Shared {
             let cause = self.overdue_connect_failure();
             lock(&self.state).on_connect_overdue(cause.clone());
             self.context.reachability.mark_down(DownReason::Unreachable, &cause);
+            if has_failed {
+                let waiting_requests = mem::take(&mut lock(&self.state).waiting_requests);
+                for request in waiting_requests {
+                    self.context.reject(request, cause.clone());
+                }
+            }
         }
         pending().await
     }
@@ -391,7 +398,7 @@ impl Shared {
     ///
     /// If the check is slow, a new connection is opened in parallel, and whichever is ready first is used. A server
     /// that is merely slow thus keeps its connection, and a dead connection costs only part of the node timeout. No
-    /// lock command is sent until the choice is made, so commands cannot be reordered across the two connections.
+    /// command of a claim is sent until the choice is made, so those cannot be reordered across the two connections.
     async fn check_or_open(
         self: &Arc<Self>,
         id: ConnectId,

@@ -13,7 +13,7 @@
 use std::{
     collections::VecDeque,
     mem,
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -32,14 +32,21 @@ const BACKOFF: Backoff = Backoff::from_millis(20, 160);
 /// One pass is not always enough: the attempts of waiters occupy a free node now and then, and a node's counter may
 /// count only after a later round (see `ClaimState::accepts_counter`).
 const MAX_PASSES: u32 = 8;
-/// Maximum number of tasks of a manager, so that healing does not crowd out acquires.
+/// Maximum number of tasks for each [`HealQueue`], so that healing does not crowd out acquires.
 const MAX_TASKS: usize = 256;
 /// Maximum number of locks that wait for a task. Any others are left to their next extend or renewal.
 const MAX_QUEUED: usize = 1 << 16;
 
-/// The number of a manager's healing tasks, and the locks that wait for one.
+/// Renewed locks have a queue of their own, because the tasks for the others may be stuck on an idle runtime.
 #[derive(Debug, Default)]
-pub(super) struct HealQueue {
+pub(super) struct HealQueues {
+    renewed: Arc<Mutex<HealQueue>>,
+    others: Arc<Mutex<HealQueue>>,
+}
+
+/// A number of healing tasks, and the locks that wait for one.
+#[derive(Debug, Default)]
+struct HealQueue {
     task_count: usize,
     waiting: VecDeque<Job>,
 }
@@ -56,7 +63,10 @@ struct Job {
 pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
     let first_pass_at = Instant::now() + delay_before(0);
     let job = Job { claim: Arc::downgrade(claim), first_pass_at };
-    let mut queue = lock(&quorum.heal_queue);
+    let is_renewed = claim.schedule.mode() == RenewalMode::On;
+    let HealQueues { renewed, others } = &quorum.heal_queues;
+    let shared_queue = if is_renewed { renewed } else { others };
+    let mut queue = lock(shared_queue);
     if queue.task_count == MAX_TASKS {
         if queue.waiting.len() < MAX_QUEUED {
             queue.waiting.push_back(job);
@@ -65,11 +75,10 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     }
     queue.task_count += 1;
     drop(queue);
-    let task = HealTask { quorum: quorum.clone(), is_counted: true };
+    let task = HealTask { quorum: quorum.clone(), queue: shared_queue.clone(), is_counted: true };
     // A renewed lock depends on the background task's runtime anyway, whereas the current one may become idle. For other
     // locks, the background task's runtime may be the idle one.
-    let task_runtime =
-        background.task_runtime().filter(|_| claim.schedule.mode() == RenewalMode::On);
+    let task_runtime = background.task_runtime().filter(|_| is_renewed);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
         rt::spawn(&runtime, task.run(job));
     }
@@ -82,6 +91,7 @@ fn delay_before(pass: u32) -> Duration {
 /// Heals one lock after another, until none is waiting.
 struct HealTask {
     quorum: Arc<Quorum>,
+    queue: Arc<Mutex<HealQueue>>,
     /// Whether `HealQueue::task_count` includes this task.
     is_counted: bool,
 }
@@ -96,7 +106,7 @@ impl HealTask {
 
     /// If no lock is waiting, stops counting this task in the same step, so that a later lock starts another.
     fn next_job(&mut self) -> Option<Job> {
-        let mut queue = lock(&self.quorum.heal_queue);
+        let mut queue = lock(&self.queue);
         let job = queue.waiting.pop_front();
         if job.is_none() {
             queue.task_count -= 1;
@@ -110,7 +120,7 @@ impl Drop for HealTask {
     /// Handles a runtime that shuts down. The waiting locks are left to their next extend or renewal.
     fn drop(&mut self) {
         if self.is_counted {
-            let mut queue = lock(&self.quorum.heal_queue);
+            let mut queue = lock(&self.queue);
             queue.task_count -= 1;
             let abandoned = mem::take(&mut queue.waiting);
             // A claim owns a user callback, whose destructor must not run under the mutex.

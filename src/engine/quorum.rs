@@ -3,14 +3,14 @@
 use std::{
     convert::Infallible,
     future::{Future, pending},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::time::Instant;
 
-use super::{heal::HealQueue, queue::Queues};
+use super::{heal::HealQueues, queue::Queues};
 use crate::{
     claim::{
         Claim,
@@ -34,7 +34,7 @@ pub(crate) struct Quorum {
     clients: Box<[NodeClient]>,
     nodes: Box<[Node]>,
     node_timeout: Duration,
-    pub(super) heal_queue: Mutex<HealQueue>,
+    pub(super) heal_queues: HealQueues,
 }
 
 impl Quorum {
@@ -60,7 +60,7 @@ impl Quorum {
             clients,
             nodes: nodes.into(),
             node_timeout: settings.node_timeout,
-            heal_queue: Mutex::default(),
+            heal_queues: HealQueues::default(),
         })
     }
 

@@ -98,7 +98,7 @@ impl Turns {
         state.abandoned.push_back(Abandoned { sent_at: Instant::now(), replies });
     }
 
-    /// Sends the command that gives up `turn` to `nodes`, behind all earlier commands. Needs no runtime.
+    /// Sends the command that gives up `turn` to `nodes`, behind the commands that are in flight. Needs no runtime.
     fn leave(
         &self,
         turn: &Turn,

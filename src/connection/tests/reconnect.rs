@@ -177,3 +177,19 @@ async fn oldest_retired_connection_is_closed_beyond_limit() {
     let closed = retired.iter().map(|(connection, _server)| connection.is_broken());
     assert!(closed.eq((0..=MAX_RETIRED_CONNECTIONS).map(|index| index == 0)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_for_reconnect_only_until_it_is_overdue() {
+    let fixture = fixture(NODE_TIMEOUT).await;
+    let downtime = Downtime::new(Instant::now(), Failure::NotConnected, 1);
+    lock(&fixture.managed.shared.state).phase = Phase::Down(downtime);
+    sleep(NODE_TIMEOUT).await;
+    let started = Instant::now();
+    let ping_after = async |delay| {
+        sleep(delay).await;
+        fixture.managed.ping().await.unwrap_err();
+        started.elapsed()
+    };
+    let (_, second) = tokio::join!(ping_after(Duration::ZERO), ping_after(NODE_TIMEOUT / 2));
+    assert!((NODE_TIMEOUT..NODE_TIMEOUT * 5 / 4).contains(&second), "{second:?}");
+}

@@ -13,7 +13,7 @@
 //!
 //! **The first release stays first.** The holder of an ended guard is woken, and may drop it at once on another thread.
 //! If that release came first, it would delete a key that `complete` or `min_hold` should keep, and the call that ended
-//! the lock would fail with `NotHeld`. So it is deferred until that call's release is confirmed or has ended.
+//! the lock would fail with `NotHeld`. So it is deferred until that call's release has a result or has ended.
 
 use std::{
     collections::{HashMap, hash_map::Entry},

@@ -55,7 +55,13 @@ impl Registry {
     /// Handles replies to a release. When the round is over, schedules a retry for the nodes that did not reply, unless
     /// the key has expired by now.
     pub(crate) fn on_release_progress(&self, claim: &Arc<Claim>, progress: ReleaseProgress) {
-        if progress.just_confirmed {
+        // A failed touch also reports progress, which must not start a deferred release.
+        let (is_deferred, is_decided) =
+            claim.read(|state| (state.is_release_deferred(), state.release_result().is_some()));
+        if is_deferred {
+            return;
+        }
+        if is_decided {
             self.unblock_other_claims(claim);
         }
         if progress.just_confirmed && claim.read(ClaimState::release_tries) > 1 {

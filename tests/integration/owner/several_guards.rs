@@ -279,6 +279,26 @@ async fn release_of_lost_guard_does_not_overtake_retry_of_complete_in_memory() {
     assert_eq!(manager.close().await, 0);
 }
 
+/// Only one node has the mark at first, one has lost the key, and the third is down for the first round.
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn release_of_lost_guard_waits_for_result_of_complete_in_memory() {
+    // The retries have random delays.
+    for _ in 0..20 {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| redlatch::Node::in_memory_with_faults()).unzip();
+        let manager = LockManager::quorum(nodes).build().unwrap();
+        let (older, newer) = (join(&manager).await, join(&manager).await);
+        faults[1].lose("k");
+        faults[2].down();
+        let complete = tokio::spawn(older.complete(LONG_TTL));
+        sleep(millis(1)).await;
+        faults[2].up();
+        drop(newer);
+        complete.await.unwrap().unwrap();
+    }
+}
+
 fn warnings(trace: &Trace) -> Vec<String> {
     let warnings = trace.events().into_iter().filter(|event| event.level == "WARN");
     warnings.map(|event| event.fields["message"].clone()).collect()
