@@ -84,20 +84,39 @@ impl Holder {
 }
 
 impl LockStatus {
+    #[cfg(test)]
     pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
-        Self::from_votes_except(votes, |_| false)
+        Self::on_nodes(majority_size(votes.len()), votes, |_| false)
     }
 
-    /// Like `from_votes`, but an owner for which `is_ignored` returns `true` does not count as a holder.
-    fn from_votes_except(votes: Vec<NodeVote>, is_ignored: impl Fn(&OwnerToken) -> bool) -> Self {
-        let mut readers = readers::on_majority(&votes);
+    /// The status in which an owner counts as a holder if at least `needed` nodes have it, unless `is_ignored` returns
+    /// `true` for it.
+    fn on_nodes(
+        needed: usize,
+        votes: Vec<NodeVote>,
+        is_ignored: impl Fn(&OwnerToken) -> bool,
+    ) -> Self {
+        let mut readers = readers::on_nodes(needed, &votes);
         readers.retain(|reader| !reader.owner_token().is_some_and(&is_ignored));
         let holder = match readers.first() {
             Some(reader) => reader.holder.clone(),
-            None => holder(&votes, majority_size(votes.len()))
-                .filter(|holder| !is_ignored(&holder.value)),
+            None => holder(&votes, needed).filter(|holder| !is_ignored(&holder.value)),
         };
         Self { holder, readers, votes, subscriber_count: None, writer_since: None }
+    }
+
+    /// Returns the status in which an owner also counts as a holder if the nodes that failed could complete its
+    /// majority. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_possible_holders(self) -> Self {
+        // A lower threshold would only make the expiry and the fencing token of this holder less exact.
+        if self.is_held() && self.readers.is_empty() {
+            return self;
+        }
+        let failed_count = self.votes.iter().filter_map(NodeVote::error).count();
+        let needed = majority_size(self.votes.len()).saturating_sub(failed_count).max(1);
+        Self { writer_since: self.writer_since, ..Self::on_nodes(needed, self.votes, |_| false) }
     }
 
     /// Returns the readers of a [shared](crate::LockRequest::shared) lock, starting with the one that expires last. The
@@ -487,7 +506,7 @@ fn status_from_votes(
     // An attempt of this manager may have set the key without getting the lock: it is still in flight, or it failed and
     // is being rolled back. Do not report it as the holder.
     let attempts = engine.registry.unheld_attempts(&identity.key);
-    Ok(LockStatus::from_votes_except(votes, |owner| attempts.contains(owner)))
+    Ok(LockStatus::on_nodes(engine.quorum.majority_size(), votes, |owner| attempts.contains(owner)))
 }
 
 /// Fails unless a majority of the nodes replied. `errors` has one entry per failed node.

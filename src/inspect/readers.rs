@@ -5,11 +5,11 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use super::{LockStatus, NodeVote};
 use crate::{
     claim::command::KeyState,
-    types::{attempt_id::AttemptId, token::OwnerToken, validity::majority_size},
+    types::{attempt_id::AttemptId, token::OwnerToken},
 };
 
-/// Returns a status for each reader that a majority of the nodes has, starting with the one whose lease ends last.
-pub(super) fn on_majority(votes: &[NodeVote]) -> Vec<LockStatus> {
+/// Returns a status for each reader that at least `needed` nodes have, starting with the one whose lease ends last.
+pub(super) fn on_nodes(needed: usize, votes: &[NodeVote]) -> Vec<LockStatus> {
     // For each reader, its owner token and its remaining time on each node.
     let mut leases = BTreeMap::<&str, (&OwnerToken, Vec<Option<Duration>>)>::new();
     for (node, vote) in votes.iter().enumerate() {
@@ -20,10 +20,11 @@ pub(super) fn on_majority(votes: &[NodeVote]) -> Vec<LockStatus> {
     }
     let mut readers: Vec<_> = leases
         .into_values()
-        .filter(|(_, by_node)| by_node.iter().flatten().count() >= majority_size(votes.len()))
+        .filter(|(_, by_node)| by_node.iter().flatten().count() >= needed)
         .map(|(owner, by_node)| {
             let votes = votes.iter().zip(by_node);
-            LockStatus::from_votes(votes.map(|(vote, ttl)| reader_vote(vote, owner, ttl)).collect())
+            let votes = votes.map(|(vote, ttl)| reader_vote(vote, owner, ttl)).collect();
+            LockStatus::on_nodes(needed, votes, |_| false)
         })
         .collect();
     readers.sort_by_key(|reader| Reverse(reader.expires_in()));

@@ -114,11 +114,34 @@ async fn break_leaves_unfinished_attempts_of_one_owner() {
         server.command(&["SET", "{k}:fence", fence, "EX", "60"]);
     }
     let ended = run_on(&servers, &["break", "--yes", "k"]).await;
-    ended
-        .assert_code(75)
-        .assert_stdout("k cannot be broken")
-        .assert_stdout("delete the key on each server");
+    ended.assert_code(75).assert_stdout("k was not broken: deploy-4… still holds it");
     assert!(servers.iter().all(|server| server.get("k").is_some()));
+}
+
+#[tokio::test]
+async fn break_says_why_it_leaves_value_that_is_not_utf8() {
+    let servers = [Server::start()];
+    servers[0].command(&["EVAL", r"return redis.call('SET', KEYS[1], '\255\254')", "1", "k"]);
+    let ended = run_on(&servers, &["break", "--yes", "k"]).await;
+    ended.assert_code(75).assert_stdout("k cannot be broken, because its value is not UTF-8");
+}
+
+#[tokio::test]
+async fn break_frees_lock_whose_majority_includes_server_that_is_down() {
+    for (mode, holder) in [
+        (&[][..], &[][..]),
+        (&[], &["--holder", "anna"]),
+        (&["--shared"], &[]),
+        (&["--shared"], &["--holder", "anna"]),
+    ] {
+        let servers = Server::start_many(3);
+        let _running = hold(&servers[..2], &[mode, &["--holder", "anna", "k"]].concat()).await;
+        servers[1].kill();
+        let broken = run_on(&servers, &[&["break", "--yes", "k"], holder].concat()).await;
+        broken.assert_code(0).assert_stdout("anna");
+        run_on(&servers, &["run", "-n", "k", "true"]).await.assert_code(0);
+        run_on(&servers, &["break", "--yes", "k"]).await.assert_code(1).assert_stdout("k is free");
+    }
 }
 
 #[tokio::test]

@@ -294,12 +294,64 @@ async fn daemons_and_unrelated_children_are_left_alone() {
     }
 }
 
+#[tokio::test]
+async fn descendants_are_stopped_although_no_thread_can_be_started() {
+    let servers = [Server::start()];
+    // No stack of this size can be allocated. Unlike the limit on processes, this also applies to root.
+    let before = format!("export RUST_MIN_STACK={}", usize::MAX / 16 * 15);
+    let (running, workdir) = start(&servers, &before, RUN, ESCAPES[0]).await;
+    assert_eq!(fs::read_dir(format!("/proc/{}/task", running.pid())).unwrap().count(), 1);
+    running.signal(Signal::TERM);
+    running.finish().await.assert_code(143);
+    assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
+}
+
+async fn skip_without_namespaces() -> bool {
+    let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
+    let is_skipped = !unshare.is_ok_and(|status| status.success());
+    if is_skipped {
+        Server::skip("user and mount namespaces are not available");
+    }
+    is_skipped
+}
+
+/// QEMU's user mode makes up the `stat` file of the process that it runs, with session 0.
+#[tokio::test]
+async fn own_session_is_left_alone_although_proc_self_reports_session_0() {
+    if skip_without_namespaces().await {
+        return;
+    }
+    let before = r#"sh step others > /dev/null 2>&1 &
+        awk '{ $6 = 0; print }' /proc/$$/stat > stat
+        exec unshare -Urm sh -c 'mount --bind stat /proc/$$/stat && exec "$TOOL" "$@"' sh "$@""#;
+    let servers = [Server::start()];
+    let (running, workdir) = start(&servers, before, RUN, ESCAPES[0]).await;
+    workdir.wait_for_file("others").await;
+    running.signal(Signal::TERM);
+    running.finish().await.assert_code(143);
+    assert_eq!((alive(&workdir, "job"), alive(&workdir, "others")), (0, 1));
+}
+
+#[tokio::test]
+async fn lock_is_kept_while_entry_of_member_blocks() {
+    if skip_without_namespaces().await {
+        return;
+    }
+    let before = r#"mkfifo stuck; exec unshare -Urm "$TOOL" "$@""#;
+    let script =
+        "trap 'mount --bind stuck /proc/$(cat job)/stat; exit 0' TERM; setsid sh step job & wait";
+    let servers = [Server::start()];
+    let task = ["run", "--ttl", "10m", "--grace", "200ms"];
+    let (running, workdir) = start(&servers, before, &task, script).await;
+    running.signal(Signal::TERM);
+    running.finish().await.assert_stderr("still running after KILL");
+    assert_eq!((alive(&workdir, "job"), servers[0].get("k").is_some()), (1, true));
+}
+
 /// A FIFO over the `stat` file of a process stands in for one that is stuck in `execve`.
 #[tokio::test]
 async fn job_is_stopped_although_entry_of_other_process_blocks() {
-    let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
-    if !unshare.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: user and mount namespaces are not available");
+    if skip_without_namespaces().await {
         return;
     }
     // The stuck process becomes a child of redlatch, so that no scan can leave it out.
@@ -327,9 +379,7 @@ async fn job_is_stopped_although_entry_of_other_process_blocks() {
 #[tokio::test]
 async fn kill_does_not_wait_for_scan_of_many_blocked_entries() {
     const BLOCKED_COUNT: usize = 30;
-    let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
-    if !unshare.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: user and mount namespaces are not available");
+    if skip_without_namespaces().await {
         return;
     }
     let before = format!(

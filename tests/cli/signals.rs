@@ -1,4 +1,4 @@
-//! Signal handling while a job runs and while waiting for the lock, and the cleanup of leftover processes.
+//! Signal handling while a job runs and while waiting for the lock.
 
 use std::os::unix::process::ExitStatusExt;
 
@@ -162,38 +162,6 @@ async fn inherited_ignored_signal_stays_ignored() {
     running.signal(Signal::HUP);
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0);
-}
-
-#[tokio::test]
-async fn leftover_processes_are_terminated_before_release() {
-    let servers = [Server::start()];
-    let workdir = WorkDir::new();
-    let script = "(trap 'redis-cli -u $URL get k > held; exit' TERM; echo up > up
-                   while :; do sleep 0.02; done) &
-                  until test -s up; do sleep 0.02; done; exit 6";
-    let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
-    let running = Running::start(workdir.apply_to(&mut command).env("URL", servers[0].url()));
-    running
-        .finish()
-        .await
-        .assert_code(6)
-        .assert_stderr("ending processes that the command left running");
-    assert!(
-        workdir.read("held").trim().len() > 32,
-        "the lock was still held: {:?}",
-        workdir.read("held")
-    );
-    assert!(servers[0].lock_keys().is_empty(), "the lock is released");
-}
-
-#[tokio::test]
-async fn leftover_grace_period_is_capped_with_long_ttl() {
-    let (servers, workdir) = ([Server::start()], WorkDir::new());
-    let script = "(trap '' TERM; echo up > up; exec sleep 600) &
-                  until test -s up; do sleep 0.02; done; exit 6";
-    let args = ["run", "--ttl", "10h", "k", "--", "sh", "-c", script];
-    let mut command = redlatch(&servers, &args);
-    Running::start(workdir.apply_to(&mut command)).finish().await.assert_code(6);
 }
 
 /// redlatch adopts these orphans, so no other process would reap them.

@@ -112,6 +112,43 @@ async fn ctrl_c_ends_command_and_ctrl_z_does_not_suspend_it() {
     }
 }
 
+/// `top`, `more` and `runuser` handle Ctrl-Z by sending STOP to themselves.
+#[tokio::test]
+async fn command_that_stops_itself_with_terminal_is_continued() {
+    let server = Server::start();
+    let line = r#"redlatch run k sh -c 'read a; kill -STOP $$; echo "got $a"'"#;
+    let mut session = Session::start(&server, line);
+    session.type_keys("one\n").await;
+    session.wait_for_output("got one").await;
+    assert_eq!(session.end().await, Some(0));
+}
+
+#[tokio::test]
+async fn pager_gets_terminal_back_after_command_has_prompted() {
+    let server = Server::start();
+    let job = r#"sh -c 'read a < /dev/tty; echo "$a"; exec sleep 600'"#;
+    let pager = r#"sh -c 'read a; printf "b? "; read b < /dev/tty; echo "got $a $b"'"#;
+    let mut session = Session::start(&server, &format!("set -m; redlatch run k {job} | {pager}"));
+    session.type_keys("one\n").await;
+    session.wait_for_output("b? ").await;
+    session.type_keys("two\n").await;
+    session.wait_for_output("got one two").await;
+    session.type_keys("\x03").await;
+    let seen = session.rest().await;
+    assert!(!seen.contains("cannot be suspended"), "{seen}");
+}
+
+#[tokio::test]
+async fn command_that_waits_for_terminal_ends_after_logout() {
+    let server = Server::start();
+    let line = "set -m; redlatch run --ttl 1h k sh -c 'read a < /dev/tty' & read line";
+    let mut session = Session::start(&server, line);
+    session.wait_for_output("waiting for the terminal").await;
+    session.type_keys("\n").await;
+    session.end().await;
+    eventually("the lock is released", async || server.get("k").is_none()).await;
+}
+
 /// The job has the terminal, so Ctrl-C reaches the calling script only if redlatch propagates it.
 #[tokio::test]
 async fn ctrl_c_also_ends_calling_script() {
@@ -216,6 +253,20 @@ async fn break_prompts_for_confirmation() {
     session.wait_for_output("broke k").await;
     assert_eq!(session.end().await, Some(0));
     assert_eq!(server.get("k"), None);
+}
+
+#[tokio::test]
+async fn break_does_not_advise_deleting_lock_that_its_owner_acquired_again() {
+    let server = Server::start();
+    assert!(server.foreign_lock("k", "deploy", secs(600)));
+    server.command(&["SET", "{k}:fence", "7 a1h"]);
+    let mut session = Session::start(&server, "redlatch break k; exit $?");
+    session.wait_for_output("[y/N] ").await;
+    server.command(&["SET", "{k}:fence", "8 b2h"]);
+    session.type_keys("y\n").await;
+    let seen = session.rest().await;
+    assert!(seen.contains("k was not broken") && !seen.contains("delete"), "{seen}");
+    assert_eq!(server.get("k").as_deref(), Some("deploy"));
 }
 
 #[tokio::test]

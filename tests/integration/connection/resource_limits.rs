@@ -1,6 +1,6 @@
 //! Resource use stays bounded however long an outage lasts: pending undos end with their TTL, and reconnects back off.
 //!
-//! Pending work ends with its TTL, so an outage is best measured in TTLs. Ten minutes are twenty TTLs of the usual
+//! Pending undos end with their TTL, so an outage is best measured in TTLs. Ten minutes are twenty TTLs of the usual
 //! 30 s. With a shorter TTL, twenty pass in seconds, and a longer outage would show nothing new. The reconnect delay
 //! reaches its maximum of one second within the first two seconds.
 

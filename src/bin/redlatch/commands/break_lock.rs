@@ -56,7 +56,7 @@ struct Request<'a> {
 
 impl Request<'_> {
     async fn break_for_anyone(&self, key: &str) -> Result<u8, Failure> {
-        let status = self.manager.inspect(key).await?;
+        let status = inspect(key, self.manager).await?;
         let outcome = match self.break_whole_lock(key, &status).await? {
             // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or
             // kept for a minimum hold time) can still block an acquire.
@@ -77,7 +77,7 @@ impl Request<'_> {
     /// hands after the comparison is left alone.
     async fn break_for_holder(&self, key: &str, name: &str) -> Result<u8, Failure> {
         check_holder_name(name)?;
-        let status = self.manager.inspect(key).await?;
+        let status = inspect(key, self.manager).await?;
         if status.is_held() {
             return Ok(self.print(&self.break_if_held_by(key, &status, name).await?));
         }
@@ -152,6 +152,12 @@ impl Request<'_> {
     }
 }
 
+/// Reads the lock. A key that the failed nodes could complete to a majority counts as held, because it blocks an acquire
+/// as a held lock does.
+async fn inspect(key: &str, manager: &LockManager) -> redlatch::Result<LockStatus> {
+    Ok(manager.inspect(key).await?.with_possible_holders())
+}
+
 /// Rejects a name that `run --holder` rejects too, such as an empty one from an unset variable. The library checks the
 /// name when it builds a manager.
 fn check_holder_name(name: &str) -> redlatch::Result<()> {
@@ -185,7 +191,7 @@ async fn release_holder(
     match manager.release_holder(key, status).await {
         Ok(()) => Ok(Outcome::Broken),
         Err(error) if error.is_not_held() => {
-            let current = manager.inspect(key).await?;
+            let current = inspect(key, manager).await?;
             let is_still_held = current.owner_token() == status.owner_token()
                 && (current.is_kept(), current.is_done()) == (status.is_kept(), status.is_done());
             Ok(if is_still_held { Outcome::Unbreakable } else { Outcome::Gone })
@@ -205,6 +211,9 @@ struct Report {
     /// See [`HolderInfo::may_be_data`].
     #[serde(skip)]
     may_be_data: bool,
+    /// Whether the library has replaced invalid UTF-8 in the key's value, so that no release can match it.
+    #[serde(skip)]
+    is_binary: bool,
     /// The keys of the held permits, if `key` is the name of a semaphore.
     #[serde(skip)]
     permits: Vec<String>,
@@ -226,7 +235,7 @@ enum Outcome {
     Cleared,
     /// The lock expired or was released before it could be broken.
     Gone,
-    /// The lock is still held, but the nodes disagree about its holder or fencing counter.
+    /// The lock is still held, by the same owner, but the release did not match it.
     Unbreakable,
 }
 
@@ -237,6 +246,9 @@ impl Report {
             key: key.to_owned(),
             outcome,
             may_be_data: holder.may_be_data(),
+            is_binary: status
+                .owner_token()
+                .is_some_and(|owner| owner.as_str().contains(char::REPLACEMENT_CHARACTER)),
             held_by: holder.held_by,
             readers: holder.readers,
             permits: Vec::new(),
@@ -308,10 +320,15 @@ impl Display for Report {
             Outcome::Gone => {
                 write!(f, "{holder} no longer holds {key}; nothing was broken")
             }
+            Outcome::Unbreakable if self.is_binary => write!(
+                f,
+                "{key} cannot be broken, because its value is not UTF-8. Wait until it expires, or delete the key on each \
+                 server"
+            ),
             Outcome::Unbreakable => write!(
                 f,
-                "{key} cannot be broken: the servers disagree about its holder {holder} and its fencing counter. Wait until it \
-                 expires, or delete the key on each server"
+                "{key} was not broken: {holder} still holds it, and may have acquired it again. Inspect it before you \
+                 try again"
             ),
         }
     }

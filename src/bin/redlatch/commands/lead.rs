@@ -44,6 +44,7 @@ pub(super) async fn lead(
         grace: ttl / 3,
         max_hold: None,
         forward_to: lead.job_args.forward_to,
+        waits_for_leftovers: false,
         nodes: lead.job_args.nodes(options),
     };
     if let Err(error) = program::check(job.command) {

@@ -74,6 +74,8 @@ pub(crate) enum Event {
     Ended { key: String, remaining_ms: u64 },
     /// The lock was renewed after the command had been sent TERM.
     RenewedTooLate { key: String },
+    /// The command has succeeded, and other processes of its group are still running.
+    WaitingForLeftovers { key: String },
     /// Processes that outlived the command are sent TERM.
     EndingLeftovers { key: String },
     /// A process survived KILL.
@@ -135,6 +137,7 @@ impl Event {
                 | Self::NotAcquired { .. }
                 | Self::Done { .. }
                 | Self::Interrupted { .. }
+                | Self::WaitingForLeftovers { .. }
                 | Self::Released { .. }
                 | Self::Settings(_)
         )
@@ -229,7 +232,10 @@ impl Event {
             Self::RenewedTooLate { key } => {
                 write!(f, "{} was renewed after all, but the command was already being terminated", printable(key))
             }
-            Self::EndingLeftovers { .. } => f.write_str("ending processes that the command left running"),
+            Self::WaitingForLeftovers { .. } => f.write_str("waiting for processes that the command left running"),
+            Self::EndingLeftovers { .. } => {
+                f.write_str("ending processes that the command left running; their work may be incomplete")
+            }
             Self::NotKilled { .. } => f.write_str("a process of the command is still running after KILL"),
             Self::NotSignalled { signal, .. } => {
                 write!(f, "signal {signal} did not reach the command, which runs as another user: run redlatch itself as that user")

@@ -376,8 +376,9 @@ fn is_subreaper() -> bool {
 /// This process's session. Returns `None` if there is no `/proc`, or if it belongs to another PID namespace, because its
 /// PIDs would then refer to different processes in ours.
 fn own_session() -> Option<i32> {
-    let stat = Stat::from_file("/proc/self/stat").ok()?;
-    (stat.pid == getpid().as_raw_pid()).then_some(stat.session)
+    // QEMU's user mode makes up `/proc/self/stat`, with session 0, but not the file of a thread.
+    let path = format!("/proc/self/task/{}/stat", getpid().as_raw_pid());
+    Some(Stat::from_file(path).ok()?.session)
 }
 
 #[cfg(test)]

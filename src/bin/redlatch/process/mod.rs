@@ -15,6 +15,7 @@ pub(crate) mod watchdog;
 
 use std::{ffi::OsString, io, mem, pin::pin, time::Duration};
 
+use futures_util::FutureExt;
 use redlatch::{LockGuard, LossReason, internals::config::redact};
 use rustix::process::Signal;
 use tokio::{
@@ -39,8 +40,11 @@ use crate::{
 };
 
 /// Maximum grace period for processes that outlive the main process. It is short because redlatch does not react to
-/// signals during that time.
+/// signals during that time. Also limits the wait before TERM: see [`Job::waits_for_leftovers`].
 const LEFTOVER_GRACE: Duration = Duration::from_secs(10);
+
+/// How long redlatch waits for leftover processes before it says so.
+const LEFTOVER_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long processes may take to leave the job's group after a normal exit. A daemon that was started last may not have
 /// called `setsid` yet.
@@ -58,6 +62,9 @@ pub(crate) struct Job<'a> {
     /// The maximum time for which the lock is held, from `--max-hold`.
     pub(crate) max_hold: Option<Duration>,
     pub(crate) forward_to: ForwardTo,
+    /// Whether the job's group may finish its work after the main process has exited with 0. bash, for example, does
+    /// not wait for a process substitution.
+    pub(crate) waits_for_leftovers: bool,
     /// The job's `REDLATCH_NODES`, or `None` to remove the variable.
     pub(crate) nodes: Option<String>,
 }
@@ -69,6 +76,7 @@ struct Supervisor<'a> {
     /// See [`Job::grace`].
     grace: Duration,
     forward_to: ForwardTo,
+    waits_for_leftovers: bool,
     /// When `--max-hold` ends the lock, even if all renewals succeed.
     hold_deadline: Option<Instant>,
     terminal: Terminal,
@@ -86,7 +94,8 @@ struct Supervisor<'a> {
 /// How a job ended. `interrupted_by` is the TERM or INT, if any, that redlatch received while the job was running.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The main process exited or was killed by a signal. `all_exited` is `false` if a leftover process survived KILL.
+    /// The main process exited or was killed by a signal. `code` is its exit code, or that for the signal which ended the
+    /// wait for leftover processes. `all_exited` is `false` if one of those survived KILL.
     Exited { code: u8, all_exited: bool, interrupted_by: Option<Signal> },
     /// The job was terminated because the lock was lost or about to expire.
     Lost { interrupted_by: Option<Signal> },
@@ -118,6 +127,7 @@ impl Job<'_> {
             child,
             grace,
             forward_to: self.forward_to,
+            waits_for_leftovers: self.waits_for_leftovers,
             hold_deadline,
             terminal,
             reporter,
@@ -162,9 +172,12 @@ impl Supervisor<'_> {
                         // A service manager may have signalled redlatch and the job at once, so check for a pending
                         // TERM or INT.
                         self.interrupted_by = self.interrupted_by.or_else(|| signals.drain());
-                        return self.on_exit(code, self.scope_after_exit(code)).await;
+                        return self.on_exit(code, signals).await;
                     }
-                    StateChange::Killed { code } => return self.on_exit(code, Scope::Descendants).await,
+                    StateChange::Killed { code } => {
+                        self.terminal.take_back();
+                        return self.end_leftovers(code, Scope::Descendants).await;
+                    }
                     StateChange::Stopped { signal } => self.on_stop(signal),
                 },
                 reason = &mut lost => break match reason {
@@ -210,15 +223,50 @@ impl Supervisor<'_> {
         if was_interrupted || !self.guard.is_valid() { Scope::Descendants } else { Scope::Group }
     }
 
-    /// Terminates the processes that outlived the main process, because the lock is about to be released.
-    async fn on_exit(&mut self, code: u8, scope: Scope) -> Outcome {
+    /// Handles an exit of the main process. The rest of its group gets time to finish, or at least to detach.
+    async fn on_exit(&mut self, code: u8, signals: &mut Signals) -> Outcome {
+        // From now on, Ctrl-C reaches redlatch.
         self.terminal.take_back();
-        let mut all_exited = match scope {
-            Scope::Group => self.child.wait_for_exit(scope, self.before_expiry(DETACH_TIME)).await,
-            Scope::Descendants => {
-                timeout_at(self.scan_deadline(), self.child.any_alive(scope)).await == Ok(false)
+        let detach_deadline = self.before_expiry(DETACH_TIME);
+        let has_succeeded = code == 0 && self.scope_after_exit(code) == Scope::Group;
+        if has_succeeded
+            && self.waits_for_leftovers
+            && let Some(signal) = self.wait_for_leftovers(signals).await
+        {
+            return self.end_leftovers(exit::record_signal(signal), Scope::Descendants).await;
+        }
+        let scope = self.scope_after_exit(code);
+        if scope == Scope::Group {
+            self.child.wait_for_exit(scope, detach_deadline).await;
+        }
+        self.end_leftovers(code, scope).await
+    }
+
+    /// Waits until the job's group is empty, the time is over, or the lock is lost or expiring. A signal ends the wait
+    /// too, and is returned, unless it is one that suspends a process.
+    async fn wait_for_leftovers(&mut self, signals: &mut Signals) -> Option<Signal> {
+        let (guard, key) = (self.guard, self.key());
+        let deadline = Instant::now() + LEFTOVER_GRACE.min(self.grace);
+        let mut notice = pin!(sleep(LEFTOVER_NOTICE_DELAY).fuse());
+        loop {
+            select! {
+                biased;
+                signal = signals.next() => match SUSPENDING.contains(&signal) {
+                    true => self.reporter.emit(&Event::NotSuspended { key: key.clone() }),
+                    false => return Some(signal),
+                },
+                _ = self.child.wait_for_exit(Scope::Group, deadline) => return None,
+                _ = guard.lost() => return None,
+                () = guard.warn_before(self.grace) => return None,
+                () = &mut notice => self.reporter.emit(&Event::WaitingForLeftovers { key: key.clone() }),
             }
-        };
+        }
+    }
+
+    /// Terminates the processes that outlived the main process, because the lock is about to be released.
+    async fn end_leftovers(&mut self, code: u8, scope: Scope) -> Outcome {
+        let mut all_exited =
+            timeout_at(self.scan_deadline(), self.child.any_alive(scope)).await == Ok(false);
         if !all_exited {
             self.reporter.emit(&Event::EndingLeftovers { key: self.key() });
             all_exited = self.terminate_processes(scope, LEFTOVER_GRACE.min(self.grace)).await;
@@ -236,9 +284,7 @@ impl Supervisor<'_> {
         let old_valid_until = self.guard.valid_until();
         let remaining_ms = format::millis(self.guard.remaining());
         self.reporter.emit(&Event::Ending { key: key.clone(), reason, remaining_ms });
-        // A lost lock may already have a new holder, so the grace period is cut short.
-        let term_grace = if self.guard.is_valid() { self.grace } else { kill_margin(self.grace) };
-        let all_exited = self.terminate_processes(Scope::Descendants, term_grace).await;
+        let all_exited = self.terminate_processes(Scope::Descendants, self.grace).await;
         self.terminal.restore();
         if all_exited {
             let remaining_ms = format::millis(self.guard.remaining());
@@ -253,6 +299,8 @@ impl Supervisor<'_> {
     /// Sends TERM, then KILL after `term_grace`, or earlier if the processes would otherwise outlive the lock. Returns
     /// whether all of them have ended.
     async fn terminate_processes(&mut self, scope: Scope, term_grace: Duration) -> bool {
+        // A lost lock may already have a new holder, so the grace period is cut short.
+        let term_grace = if self.guard.is_valid() { term_grace } else { kill_margin(self.grace) };
         let all_exited = self.child.terminate(scope, self.before_expiry(term_grace)).await;
         if !all_exited {
             self.reporter.emit(&Event::NotKilled { key: self.key() });
@@ -277,6 +325,12 @@ impl Supervisor<'_> {
         match signal {
             // Refuse to suspend: a suspended redlatch could not terminate the job before the lock expires.
             Signal::TSTP => self.reporter.emit(&Event::NotSuspended { key: self.key() }),
+            // Another process of the pipeline, such as a pager, needs the terminal that the job got for a prompt.
+            Signal::TTIN | Signal::TTOU
+                if !Terminal::is_interactive() && self.terminal.is_lent() =>
+            {
+                self.terminal.return_to_pipeline();
+            }
             signal => {
                 if !self.forward(signal).await {
                     let key = self.key();
@@ -307,12 +361,15 @@ impl Supervisor<'_> {
         self.child.signal(recipients, &[signal, Signal::CONT], deadline).await
     }
 
-    /// Handles a stop of the main process. Undoes Ctrl-Z (TSTP) and the effect of a forwarded signal, and lends the
-    /// terminal after any other TTIN or TTOU.
+    /// Handles a stop of the main process. Undoes Ctrl-Z and the effect of a forwarded signal, and lends the terminal
+    /// after any other TTIN or TTOU.
     fn on_stop(&mut self, signal: i32) {
         let is_terminal_access = TERMINAL_ACCESS.iter().any(|other| other.as_raw() == signal);
         let was_forwarded = mem::take(&mut self.may_have_suspended) && is_terminal_access;
-        if signal == Signal::TSTP.as_raw() || was_forwarded {
+        // Programs that handle Ctrl-Z, such as `top`, then stop themselves with STOP.
+        let is_ctrl_z = signal == Signal::TSTP.as_raw()
+            || signal == Signal::STOP.as_raw() && self.terminal.is_lent();
+        if is_ctrl_z || was_forwarded {
             self.child.resume();
             self.reporter.emit(&Event::NotSuspended { key: self.key() });
         } else if is_terminal_access {
@@ -325,6 +382,7 @@ impl Supervisor<'_> {
     }
 
     /// If redlatch is in the foreground, hands the terminal to the job and resumes the job in case it was stopped.
+    /// Also resumes it if the terminal is gone, so that its read or write fails.
     fn lend_terminal(&mut self) {
         if self.terminal.lend(self.child.group()) {
             self.child.resume();

@@ -4,8 +4,11 @@
 //! If a read takes [`READ_TIMEOUT`], the scan starts again on a new thread, and the first result is used. All scans skip
 //! that process until the read has returned, so one stuck process costs one thread and one delay. Meanwhile, that
 //! process is signalled only if another process of the job is in its group.
+//!
+//! If no thread can be started, as at the limit on processes, the scan runs on the caller's thread and can block it.
 
 use std::{
+    collections::HashSet,
     fs,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     thread,
@@ -40,17 +43,19 @@ pub(super) struct Reader {
 }
 
 impl Scanner {
-    /// Runs `scan`. Returns `None` if no thread is available. Cancel safe.
+    /// Runs `scan`. Returns `None` if too many threads are stuck. Cancel safe.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         scan: impl FnOnce(&Reader) -> T + Clone + Send + 'static,
     ) -> Option<T> {
         let (sender, mut results) = mpsc::unbounded_channel();
         loop {
-            let (reader, scan, sender) = (self.new_reader()?, scan.clone(), sender.clone());
+            let (reader, copy, sender) = (self.new_reader()?, scan.clone(), sender.clone());
             let current = Arc::downgrade(&reader.current);
             let thread = thread::Builder::new().name("scan".to_owned());
-            thread.spawn(move || drop(sender.send(scan(&reader)))).ok()?;
+            if thread.spawn(move || drop(sender.send(copy(&reader)))).is_err() {
+                return Some(scan(&self.new_reader()?));
+            }
             while stuck_pid(&current).is_none() {
                 if let Ok(result) = timeout(POLL_INTERVAL, results.recv()).await {
                     return result;
@@ -118,14 +123,20 @@ pub(super) fn all_pids() -> Vec<i32> {
 pub(super) fn pids_in_tree(root: i32) -> Option<Vec<i32>> {
     fs::metadata(format!("/proc/{root}/task/{root}/children")).ok()?;
     let mut pids = vec![root];
+    // gVisor also lists each thread of a child, and a thread's `task` directory is that of its process.
+    let mut read_threads = HashSet::new();
     let mut next = 0;
     while let Some(&pid) = pids.get(next) {
+        next += 1;
+        if read_threads.contains(&pid) {
+            continue;
+        }
         for thread in numbered_entries(&format!("/proc/{pid}/task")) {
+            read_threads.insert(thread);
             let children = fs::read_to_string(format!("/proc/{pid}/task/{thread}/children"));
             let children = children.unwrap_or_default();
             pids.extend(children.split_whitespace().filter_map(|child| child.parse::<i32>().ok()));
         }
-        next += 1;
     }
     Some(pids)
 }

@@ -40,7 +40,8 @@ impl Terminal {
         stdin().is_terminal() && stdout().is_terminal()
     }
 
-    /// Moves `group` to the foreground if redlatch is in the foreground. Returns whether `group` is in the foreground.
+    /// Moves `group` to the foreground if redlatch is in the foreground. Returns `false` if `group` still has to wait
+    /// for the terminal.
     pub(super) fn lend(&mut self, group: Pid) -> bool {
         let Some(tty) = &self.tty else { return false };
         let modes = tcgetattr(tty).ok();
@@ -52,8 +53,21 @@ impl Terminal {
                 SHOULD_PROPAGATE_INT.store(true, Ordering::Relaxed);
                 true
             }
-            _ => false,
+            Ok(_) => false,
+            // The terminal is gone, for example after a logout, so access to it no longer stops a process.
+            Err(_) => true,
         }
+    }
+
+    /// Whether the job's group is in the foreground.
+    pub(super) fn is_lent(&self) -> bool {
+        self.tty.as_ref().zip(self.lent_to).is_some_and(|(tty, group)| tcgetpgrp(tty) == Ok(group))
+    }
+
+    /// Takes the terminal back, and continues the processes of redlatch's own group that were stopped for accessing it.
+    pub(super) fn return_to_pipeline(&self) {
+        self.take_back();
+        let _sent = kill_current_process_group(Signal::CONT);
     }
 
     /// Takes the terminal back, unless a third process group has it by now. A shell in the job may have passed it on to

@@ -45,6 +45,7 @@ pub(super) async fn run(
         grace: run.grace(),
         max_hold: run.max_hold,
         forward_to: run.job_args.forward_to,
+        waits_for_leftovers: true,
         nodes: run.job_args.nodes(options),
     };
     // Check before waiting for the lock, which may take hours.
