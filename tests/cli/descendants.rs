@@ -338,14 +338,19 @@ async fn lock_is_kept_while_entry_of_member_blocks() {
         return;
     }
     let before = r#"mkfifo stuck; exec unshare -Urm "$TOOL" "$@""#;
-    let script =
-        "trap 'mount --bind stuck /proc/$(cat job)/stat; exit 0' TERM; setsid sh step job & wait";
+    // The member has no children, which would keep the lock too.
+    let script = "trap 'mount --bind stuck /proc/$(cat job)/stat; exit 0' TERM
+                  setsid sh step job 'exec sleep 600' & wait";
     let servers = [Server::start()];
-    let task = ["run", "--ttl", "10m", "--grace", "200ms"];
+    let task = ["run", "--ttl", "10m", "--grace", "3s"];
     let (running, workdir) = start(&servers, before, &task, script).await;
     running.signal(Signal::TERM);
-    running.finish().await.assert_stderr("still running after KILL");
-    assert_eq!((alive(&workdir, "job"), servers[0].get("k").is_some()), (1, true));
+    let ended = running.finish().await;
+    let (alive_count, is_held) = (alive(&workdir, "job"), servers[0].get("k").is_some());
+    let member = Pid::from_raw(workdir.read("job").trim().parse().unwrap()).unwrap();
+    kill_process(member, Signal::KILL).unwrap();
+    assert_eq!((alive_count, is_held), (1, true));
+    ended.assert_stderr("still running after KILL");
 }
 
 /// A FIFO over the `stat` file of a process stands in for one that is stuck in `execve`.
