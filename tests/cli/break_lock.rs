@@ -145,6 +145,19 @@ async fn break_frees_lock_whose_majority_includes_server_that_is_down() {
 }
 
 #[tokio::test]
+async fn break_fails_if_server_that_is_down_decides_between_two_holders() {
+    let servers = Server::start_many(3);
+    assert!(servers[0].foreign_lock("k", "stale", secs(600)));
+    let _running = hold(&servers[1..], &["--holder", "anna", "k"]).await;
+    servers[2].kill();
+    for holder in [&[][..], &["--holder", "anna"]] {
+        let ended = run_on(&servers, &[&["break", "--yes", "k"], holder].concat()).await;
+        ended.assert_code(69).assert_stderr("held by stale").assert_stderr("held by anna");
+    }
+    assert!(servers[..2].iter().all(|server| server.get("k").is_some()));
+}
+
+#[tokio::test]
 async fn break_removes_healed_lock_while_one_server_is_down() {
     for fences in [["7", "9"], ["7 a1h", "9 a1"]] {
         let servers = Server::start_many(3);

@@ -306,7 +306,7 @@ async fn descendants_are_stopped_although_no_thread_can_be_started() {
     assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
 }
 
-async fn skip_without_namespaces() -> bool {
+pub(crate) async fn skip_without_namespaces() -> bool {
     let unshare = Command::new("unshare").args(["-Urm", "true"]).status().await;
     let is_skipped = !unshare.is_ok_and(|status| status.success());
     if is_skipped {

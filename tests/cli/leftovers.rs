@@ -15,11 +15,12 @@ const WAITING: &str = "waiting for processes that the command left running";
 const ENDING: &str = "ending processes that the command left running; their work may be incomplete";
 
 #[tokio::test]
-async fn process_substitution_finishes_under_renewed_lock() {
+async fn process_substitution_finishes_under_renewed_lock_despite_hup() {
     let servers = [Server::start()];
     let script = "echo data | tee >(cat > job; until test -e go; do sleep 0.02; done; mv job uploaded) > copy";
     let (mut running, workdir) = start(&servers, "", RUN_ONCE, script).await;
     running.wait_for_stderr(WAITING).await;
+    running.signal(Signal::HUP);
     servers[0].command(&["PERSIST", "k"]);
     eventually("the lock is renewed", async || servers[0].pttl("k").is_some()).await;
     fs::write(workdir.path("go"), "").unwrap();
@@ -30,16 +31,13 @@ async fn process_substitution_finishes_under_renewed_lock() {
 }
 
 #[tokio::test]
-async fn signal_ends_wait_for_leftovers_and_job_is_not_done() {
-    for signal in [Signal::TERM, Signal::HUP] {
-        let servers = [Server::start()];
-        let (mut running, workdir) =
-            start(&servers, "", RUN_ONCE, "sleep 600 & echo $! > job").await;
-        running.wait_for_stderr(WAITING).await;
-        running.signal(signal);
-        running.finish().await.assert_code(128 + signal.as_raw()).assert_stderr(ENDING);
-        assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None), "{signal:?}");
-    }
+async fn term_ends_wait_for_leftovers_and_job_is_not_done() {
+    let servers = [Server::start()];
+    let (mut running, workdir) = start(&servers, "", RUN_ONCE, "sleep 600 & echo $! > job").await;
+    running.wait_for_stderr(WAITING).await;
+    running.signal(Signal::TERM);
+    running.finish().await.assert_code(143).assert_stderr(ENDING);
+    assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
 }
 
 #[tokio::test]
@@ -55,14 +53,23 @@ async fn lost_lock_ends_wait_for_leftovers() {
 }
 
 #[tokio::test]
-async fn wait_for_leftovers_ends_after_grace_time_or_before_max_hold() {
+async fn wait_for_leftovers_ends_after_grace_time() {
     let servers = [Server::start()];
-    for options in [&["--grace", "300ms"][..], &["--max-hold", "9s", "--grace", "5s"]] {
-        let task = [&["run"], options].concat();
-        let (running, workdir) = start(&servers, "", &task, "sleep 600 & echo $! > job").await;
-        running.finish().await.assert_code(0).assert_stderr(ENDING);
-        assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None), "{options:?}");
-    }
+    let task = ["run", "--grace", "300ms"];
+    let (running, workdir) = start(&servers, "", &task, "sleep 5 & echo $! > job").await;
+    running.finish().await.assert_code(0).assert_stderr(ENDING);
+    assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
+}
+
+/// After a wait of the full 10 seconds, only two would be left between TERM and KILL.
+#[tokio::test]
+async fn wait_for_leftovers_leaves_them_their_grace_time_before_max_hold() {
+    let servers = [Server::start()];
+    let task = ["run", "--max-hold", "13s", "--grace", "10s"];
+    let script = "(trap 'sleep 3; echo > cleaned; exit' TERM; sleep 600 & wait) & echo $! > job";
+    let (running, workdir) = start(&servers, "", &task, script).await;
+    running.finish().await.assert_code(0).assert_stderr(ENDING);
+    assert!(workdir.path("cleaned").exists());
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::descendants::{STEP, alive};
+use crate::descendants::{STEP, alive, skip_without_namespaces};
 use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
@@ -136,6 +136,35 @@ async fn pager_gets_terminal_back_after_command_has_prompted() {
     session.type_keys("\x03").await;
     let seen = session.rest().await;
     assert!(!seen.contains("cannot be suspended"), "{seen}");
+}
+
+#[tokio::test]
+async fn pager_is_continued_if_command_exits_right_after_its_prompt() {
+    let server = Server::start();
+    // redlatch is stopped until the job has exited, so that it sees the exit before the pager's TTIN.
+    let job =
+        r#"sh -c 'read a < /dev/tty; kill -STOP $PPID; (sleep 1; kill -CONT $PPID) & echo "$a"'"#;
+    let pager = r#"sh -c 'read a; printf "b? "; read b < /dev/tty; echo "got $a $b"'"#;
+    let line = format!("set -m; redlatch run k {job} | {pager} | (trap '' TTIN; cat)");
+    let mut session = Session::start(&server, &line);
+    session.type_keys("one\n").await;
+    session.wait_for_output("b? ").await;
+    session.type_keys("two\n").await;
+    session.wait_for_output("got one two").await;
+}
+
+/// The foreground group has no ID in the namespace, which must not be mistaken for a terminal that is gone.
+#[tokio::test]
+async fn command_in_other_pid_namespace_waits_for_terminal() {
+    if skip_without_namespaces().await {
+        return;
+    }
+    let server = Server::start();
+    let line = "unshare -Urpf --kill-child redlatch run k sh -c 'read a'";
+    let mut session = Session::start(&server, line);
+    session.wait_for_output("waiting for the terminal").await;
+    session.type_keys("\x03").await;
+    session.end().await;
 }
 
 #[tokio::test]

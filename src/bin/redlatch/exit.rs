@@ -44,10 +44,7 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
     (CONFIG, "doctor: a critical problem was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
-    (
-        SIGNAL_BASE,
-        "run, lead: signal n terminated the command or interrupted the wait for the lock",
-    ),
+    (SIGNAL_BASE, "run, lead: signal n terminated the command or interrupted a wait"),
 ];
 
 /// The signal that most recently ended the command or the wait for the lock, or 0 if the command exited normally.
@@ -111,6 +108,8 @@ pub(crate) enum Failure {
     Lock(Error),
     /// An error of `list`, whose key is a pattern and not a lock.
     List(Error),
+    /// The servers that are down decide who holds the lock. Has the message.
+    UnknownHolder(String),
 }
 
 impl Failure {
@@ -122,7 +121,7 @@ impl Failure {
             Self::Lock(Error::NotHeld { .. } | Error::Lost { .. } | Error::Closed) => LOST,
             Self::Lock(error) if error.is_contended() => HELD,
             // Includes servers that replied too slowly for the TTL.
-            Self::Lock(_) | Self::List(_) => UNAVAILABLE,
+            Self::Lock(_) | Self::List(_) | Self::UnknownHolder(_) => UNAVAILABLE,
         }
     }
 
@@ -154,7 +153,7 @@ impl Failure {
     /// The key of the lock that the error concerns, if any.
     pub(crate) fn key(&self) -> Option<&str> {
         match self {
-            Self::Usage(_) | Self::List(_) => None,
+            Self::Usage(_) | Self::List(_) | Self::UnknownHolder(_) => None,
             Self::Lock(error) => error.key(),
         }
     }
@@ -169,7 +168,7 @@ impl From<Error> for Failure {
 impl Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) => f.write_str(message),
+            Self::Usage(message) | Self::UnknownHolder(message) => f.write_str(message),
             Self::Lock(error) => f.write_str(&format::error_chain(error)),
             Self::List(error) => {
                 let subject = format!("lock {:?} is unavailable", error.key().unwrap_or_default());

@@ -33,7 +33,8 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 /// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
 /// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
 /// except daemons that have their own session and whose parent has exited (setsid -f). After a normal exit, only the
-/// processes left in its process group are terminated before the lock is released.
+/// processes left in its process group are terminated before the lock is released. If the exit code is 0, they first get
+/// up to 10s to finish, or the --grace time if that is shorter.
 ///
 /// Ctrl-Z does not suspend a command that holds a lock. If redlatch itself is killed, a watchdog process kills the
 /// command. If redlatch is stopped with SIGSTOP, the command is not terminated in time, and only the fencing token

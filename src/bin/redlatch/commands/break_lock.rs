@@ -8,10 +8,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use redlatch::{LockManager, LockStatus, Node, internals::is_outage};
+use redlatch::{LockManager, LockStatus, Node, NodeVote, internals::is_outage};
 use serde::Serialize;
 
-use super::inspect::{LockReport, held_permits, try_held_permits};
+use super::inspect::{LockReport, format_votes, held_permits, try_held_permits};
 use crate::{
     args::Options,
     exit::{self, Failure},
@@ -153,9 +153,23 @@ impl Request<'_> {
 }
 
 /// Reads the lock. A key that the failed nodes could complete to a majority counts as held, because it blocks an acquire
-/// as a held lock does.
-async fn inspect(key: &str, manager: &LockManager) -> redlatch::Result<LockStatus> {
-    Ok(manager.inspect(key).await?.with_possible_holders())
+/// as a held lock does. Fails if that could be true of several keys.
+async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure> {
+    let status = manager.inspect(key).await?;
+    let is_certain = status.is_held();
+    let status = status.with_possible_holders();
+    let is_holder = |owner| {
+        status.readers().iter().chain([&status]).any(|holder| holder.owner_token() == Some(owner))
+    };
+    let has_no_rival = status.votes().iter().filter_map(NodeVote::owner_token).all(is_holder);
+    if status.is_held() && !is_certain && !has_no_rival {
+        return Err(Failure::UnknownHolder(format!(
+            "cannot tell who holds {} while servers are down; the key on each node: {}",
+            printable(key),
+            format_votes(&status)
+        )));
+    }
+    Ok(status)
 }
 
 /// Rejects a name that `run --holder` rejects too, such as an empty one from an unset variable. The library checks the
@@ -322,13 +336,12 @@ impl Display for Report {
             }
             Outcome::Unbreakable if self.is_binary => write!(
                 f,
-                "{key} cannot be broken, because its value is not UTF-8. Wait until it expires, or delete the key on each \
-                 server"
+                "{key} cannot be broken, because its value is not UTF-8. To free it, delete the key on each server"
             ),
             Outcome::Unbreakable => write!(
                 f,
-                "{key} was not broken: {holder} still holds it, and may have acquired it again. Inspect it before you \
-                 try again"
+                "{key} was not broken: {holder} still holds it, and may have acquired it again. Try again, or wait until \
+                 it expires"
             ),
         }
     }

@@ -39,8 +39,8 @@ use crate::{
     },
 };
 
-/// Maximum grace period for processes that outlive the main process. It is short because redlatch does not react to
-/// signals during that time. Also limits the wait before TERM: see [`Job::waits_for_leftovers`].
+/// The longest time that processes which outlive the main process get before TERM, and again before KILL. It is short
+/// because redlatch does not react to signals after it has sent TERM.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// How long redlatch waits for leftover processes before it says so.
@@ -242,19 +242,17 @@ impl Supervisor<'_> {
         self.end_leftovers(code, scope).await
     }
 
-    /// Waits until the job's group is empty, the time is over, or the lock is lost or expiring. A signal ends the wait
-    /// too, and is returned, unless it is one that suspends a process.
+    /// Waits until the job's group is empty, the time is over, or the lock is lost or expiring. TERM and INT end the wait
+    /// too, and are returned. Other signals are ignored, because they were meant for the main process.
     async fn wait_for_leftovers(&mut self, signals: &mut Signals) -> Option<Signal> {
         let (guard, key) = (self.guard, self.key());
         let deadline = Instant::now() + LEFTOVER_GRACE.min(self.grace);
+        let mut interrupted = pin!(signals.next_terminating());
         let mut notice = pin!(sleep(LEFTOVER_NOTICE_DELAY).fuse());
         loop {
             select! {
                 biased;
-                signal = signals.next() => match SUSPENDING.contains(&signal) {
-                    true => self.reporter.emit(&Event::NotSuspended { key: key.clone() }),
-                    false => return Some(signal),
-                },
+                signal = &mut interrupted => return Some(signal),
                 _ = self.child.wait_for_exit(Scope::Group, deadline) => return None,
                 _ = guard.lost() => return None,
                 () = guard.warn_before(self.grace) => return None,
@@ -329,7 +327,7 @@ impl Supervisor<'_> {
             Signal::TTIN | Signal::TTOU
                 if !Terminal::is_interactive() && self.terminal.is_lent() =>
             {
-                self.terminal.return_to_pipeline();
+                self.terminal.take_back();
             }
             signal => {
                 if !self.forward(signal).await {

@@ -53,7 +53,8 @@ impl Terminal {
                 SHOULD_PROPAGATE_INT.store(true, Ordering::Relaxed);
                 true
             }
-            Ok(_) => false,
+            // rustix returns this error if the foreground group is in another PID namespace.
+            Ok(_) | Err(Errno::OPNOTSUPP) => false,
             // The terminal is gone, for example after a logout, so access to it no longer stops a process.
             Err(_) => true,
         }
@@ -64,12 +65,6 @@ impl Terminal {
         self.tty.as_ref().zip(self.lent_to).is_some_and(|(tty, group)| tcgetpgrp(tty) == Ok(group))
     }
 
-    /// Takes the terminal back, and continues the processes of redlatch's own group that were stopped for accessing it.
-    pub(super) fn return_to_pipeline(&self) {
-        self.take_back();
-        let _sent = kill_current_process_group(Signal::CONT);
-    }
-
     /// Takes the terminal back, unless a third process group has it by now. A shell in the job may have passed it on to
     /// a group that has since ended.
     pub(super) fn take_back(&self) {
@@ -78,6 +73,8 @@ impl Terminal {
             && (foreground == group || test_kill_process_group(foreground) == Err(Errno::SRCH))
         {
             without_ttou(|| tcsetpgrp(tty, getpgrp()));
+            // Another process of the pipeline, such as a pager, may have been stopped for accessing the terminal.
+            let _sent = kill_current_process_group(Signal::CONT);
         }
     }
 
