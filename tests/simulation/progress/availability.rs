@@ -157,6 +157,12 @@ impl Held<'_> {
                 self.call(other, "inspect", || false, other.manager.inspect(KEY)).await;
             }
         }
+        self.end(guard, &missed_nodes).await;
+    }
+
+    async fn end(&self, guard: LockGuard, missed_nodes: &[usize]) {
+        let rng = &self.deployment.sim.rng;
+        let other = self.deployment.next_host(self.host);
         let (owner, stands) = (guard.owner_token().clone(), self.stands(&guard));
         match rng.range(0..5) {
             0 if self.kind == Kind::ChosenOwner => {
