@@ -124,17 +124,14 @@ impl LockRequest {
     /// Takes the lock as a *reader*, which holds it together with other readers. Any ordinary lock on the same key is a
     /// *writer*, and excludes all readers.
     ///
-    /// Each reader has its own TTL, renewal and guard. New readers wait behind a writer that is [next in
-    /// line](crate::guide::using#fairness). A task that takes the same shared lock twice can therefore deadlock, as with
-    /// tokio's `RwLock`. Readers do not wait behind a writer that is outside that order, such as an unfenced one, and can
-    /// starve it. Readers that waited together enter together, one round trip after the first of them.
+    /// The guide has [the rules for readers](crate::guide::using#shared-locks), including how a task that takes the same
+    /// shared lock twice can deadlock, and those for [their fencing tokens](crate::guide::correctness#tokens-of-readers).
     ///
-    /// A reader's [fencing token](LockGuard::fencing_token) is higher than that of every earlier writer, and lower than
-    /// that of every later one. Among readers, tokens are neither unique nor ordered.
+    /// Readers do not wait behind a writer that is outside [the order of waiters](crate::guide::using#fairness), such as an
+    /// unfenced one, and can starve it. Readers that waited together enter together, one round trip after the first of them.
     ///
-    /// Every command rewrites the list of readers, so use a shared lock for up to a few hundred readers. The list has
-    /// room for about 1,600, or fewer if they have [holder](Self::holder) names. Further readers are refused as if the
-    /// lock were held.
+    /// A lock has room for about 1,600 readers, or fewer if they have [holder](Self::holder) names. Further readers are
+    /// refused as if the lock were held.
     ///
     /// A shared lock cannot be combined with [`owner`](Self::owner), [`unfenced`](Self::unfenced) (on the request or on
     /// the manager), [`min_hold`](Self::min_hold), [`acquire_or_extend`](Self::acquire_or_extend) or

@@ -120,9 +120,10 @@ macro_rules! setters {
         /// manager's setting, which is fenced unless you change it.
         ///
         /// **The guard's [`fencing_token`](crate::LockGuard::fencing_token) is
-        /// [`FencingToken::NONE`](crate::FencingToken::NONE), which is lower than every other token.** A resource that
-        /// compares tokens therefore rejects it. A resource that does not compare tokens is unprotected if a paused
-        /// holder resumes after the lock has expired. The lock still excludes other holders while it is valid.
+        /// [`FencingToken::NONE`](crate::FencingToken::NONE), which is lower than every other token.** All
+        /// [unfenced](crate::guide::correctness#unfenced-locks) holders have this token, so a resource cannot tell a former
+        /// holder from the current one. It is unprotected if a paused holder resumes after the lock has expired. The lock
+        /// still excludes other holders while it is valid.
         ///
         /// Waiters for an unfenced lock are ordered only within one manager, so a process that locks the key in a loop
         /// can starve other processes.

@@ -58,8 +58,7 @@ impl LockManagerBuilder {
     /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds, or
     /// the [restart quarantine](Self::restart_quarantine) if that is shorter.
     ///
-    /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift allowance](Self::clock_drift). With the
-    /// default allowance, the shortest TTL is therefore just over 2 ms.
+    /// The TTL has the same limits as [that of a request](crate::LockRequest::ttl).
     ///
     /// ```
     /// # use std::time::Duration;
@@ -111,8 +110,7 @@ impl LockManagerBuilder {
 
     /// Sets how long one node may take to answer a command. Default: 500 ms.
     ///
-    /// Connecting may take 5 s, or four times this timeout if that is longer. A command that waits for the connection
-    /// still fails after this timeout, but the connect continues for later commands and for the retries of `acquire`.
+    /// Connecting [may take longer](crate::guide::configuration#connections).
     ///
     /// Time that a command spends queued behind this manager's earlier commands does not count, as long as the node
     /// keeps answering them.
@@ -182,10 +180,9 @@ impl LockManagerBuilder {
     /// restart one by one.
     ///
     /// Each new connection reads the node's run ID and uptime, so the Redis user must be allowed to run `INFO`. A
-    /// process that was connected before the restart measures the quarantine from when it reconnects. A process that
-    /// connects for the first time relies on the uptime, which is wrong if the server's clock [was
-    /// changed](crate::guide::operations#clocks-that-jump) after the server started. The uptime is in whole seconds, so a
-    /// node may be excluded for a second or two longer.
+    /// process that was connected before the restart measures the quarantine from when it reconnects. One that
+    /// connects for the first time [relies on the uptime](crate::guide::operations#restart-quarantine). That is in whole
+    /// seconds, so a node may be excluded for a second or two longer.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -242,10 +239,9 @@ impl LockManagerBuilder {
     /// counter is kept for that time instead. Each key that was locked within this time takes
     /// [memory](crate::guide::operations#memory) on each node.
     ///
-    /// A key without a counter gets its next fencing token from the client's clock. So tokens grow strictly unless the
-    /// counter has expired *and* the clocks of the machines that lock the key differ by more than nine tenths of the
-    /// retention. An attempt that takes longer than a tenth of the retention fails with [`Error::ValidityExpired`],
-    /// since its token could be too low.
+    /// A key without a counter gets its next fencing token [from the client's
+    /// clock](crate::guide::correctness#how-long-tokens-grow). An attempt that takes longer than a tenth of the retention
+    /// fails with [`Error::ValidityExpired`], since its token could be too low.
     ///
     /// ```
     /// # use std::time::Duration;

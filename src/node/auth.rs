@@ -55,7 +55,7 @@ impl Node {
     /// use redlatch::{Credentials, LockManager, Node};
     ///
     /// async fn token() -> io::Result<String> {
-    ///     std::fs::read_to_string("/run/secrets/redis-token")
+    ///     Ok(std::fs::read_to_string("/run/secrets/redis-token")?.trim().to_owned())
     /// }
     ///
     /// let node = Node::open("redis://127.0.0.1:6379")?.with_credentials(|| async {

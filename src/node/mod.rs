@@ -59,22 +59,8 @@ enum Kind {
 impl Node {
     /// Parses the URL of a server, a cluster, or a master that is monitored by Sentinels. Does not connect.
     ///
-    /// | URL | connects to |
-    /// |---|---|
-    /// | `redis://user:password@host:port/database` | a server; `valkey://` is the same, and `rediss://` uses TLS |
-    /// | `redis+unix:///path?user=..&pass=..&db=..` | a server's Unix socket |
-    /// | `redis-cluster://user:password@host1:port,host2:port` | a cluster with these servers: see [`cluster`](Self::cluster); with TLS, `rediss-cluster://` |
-    /// | `redis-sentinel://user:password@host1:port,host2:port/master-name/database` | the master that these Sentinels watch: see [`sentinel`](Self::sentinel); user and password are the *master's*; with TLS for both, `rediss-sentinel://` |
-    ///
-    /// The default port is 6379, or 26379 for Sentinels. The default database is 0; `?db=3` also sets it. Add
-    /// `?protocol=resp3` for servers that require it. Percent-encode user and password (`#` as `%23`, `/` as `%2F`, `?`
-    /// as `%3F`, `@` as `%40`, `:` as `%3A`, `%` as `%25`).
-    ///
-    /// For Sentinels with a user and password of their own, add `?sentinel_user=..&sentinel_pass=..`.
-    ///
-    /// Other parameters that try to set TLS, credentials or a database are rejected. The following are ignored, with a
-    /// warning in the log: any other unknown parameter, a user without a password, and anything after a `#`. In
-    /// particular, `#insecure` has no effect, and certificates are always checked.
+    /// A server's URL is `redis://user:password@host:port/database`, with the user and the password percent-encoded. The
+    /// guide lists [all schemes and parameters](crate::guide::configuration#urls).
     ///
     /// # Errors
     ///

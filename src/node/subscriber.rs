@@ -3,8 +3,8 @@
 //! listener, and exits when there have been no listeners for a while.
 //!
 //! The subscriber has its own connection. If it shared the command connection, a garbled push message would pair later
-//! replies with the wrong requests (Valkey 9.0.3 and 9.1.0 garble a message that a connection publishes to itself), and
-//! a proxy that rejects `HELLO 3` would fail unrelated commands.
+//! replies with the wrong requests (with I/O threads, Valkey 9.0.3 and 9.1.0 can garble a message that a connection
+//! publishes to itself), and a proxy that rejects `HELLO 3` would fail unrelated commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

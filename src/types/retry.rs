@@ -32,8 +32,9 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 ///
 /// With `max_retries`, the waiter does the same, and also makes an attempt at the end of each delay. Only those attempts
 /// count as retries, also in errors and metrics. So on a lock that stays busy, the request lasts for the sum of its
-/// delays, plus the time of its attempts, once it is the first of its manager's waiters. The
-/// [outage timeout](crate::LockManagerBuilder::outage_patience) and a wait timeout can end it earlier.
+/// delays, plus the time of its attempts, once it is the first of its manager's waiters. Behind a holder of the
+/// same manager, the delays begin only after up to 1.8 s. The [outage
+/// timeout](crate::LockManagerBuilder::outage_patience) and a wait timeout can end the request earlier.
 #[derive(Clone)]
 pub struct Retry {
     delays: Delays,

@@ -1,6 +1,9 @@
 //! Acquires whichever lock of a group is free, for `lock_any` and semaphores.
 //!
 //! To the acquire loop, one search of the group is one *attempt*, even if the search tries several locks.
+//!
+//! The number of commands hardly depends on the size of the group. But a scan reads every key, and a wait that outlasts
+//! [`TTL_READ_DELAY`] reads the TTL of each held lock.
 
 mod scan;
 mod search;

@@ -6,6 +6,10 @@
 //! A *report* is the result of one poll: the master's address and its configuration *epoch*, which every failover
 //! increases. A Sentinel is *stale* if it still reports an earlier master.
 //!
+//! After the first report, a connect waits for a majority of the Sentinels to agree, and then up to [`MAX_REPORT_GRACE`] for
+//! the rest. The total wait is at most half the node timeout. A master that does not reply within twice the node timeout
+//! is skipped if there is another candidate.
+//!
 //! The driver of a command connection does the polling, and retires the connection when the Sentinels report a newer
 //! master. The pub/sub connection does the same.
 

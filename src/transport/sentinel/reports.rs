@@ -3,7 +3,8 @@
 //! Sentinels disagree during a failover or a partition, and the old master may still accept writes. Every failover
 //! raises the configuration epoch, so the highest epoch wins, as it does among the Sentinels themselves. The number of
 //! agreeing Sentinels only decides where epochs cannot: an ACL may hide the epoch, and it restarts at 0 when a Sentinel
-//! is reconfigured.
+//! is reconfigured. So a lower epoch wins only if all Sentinels report it, as they do after `SENTINEL REMOVE` and `MONITOR`.
+//! A majority is enough if the newer master is unreachable and no longer reported.
 
 use std::cmp::Reverse;
 
