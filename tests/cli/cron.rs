@@ -29,7 +29,9 @@ impl Host {
         let host = Self(tempfile::tempdir().unwrap());
         host.script("fake/cargo", CARGO);
         host.shell(blocks("sh")[0], "fake").await.assert_code(0);
-        let url = server.create_user("ops", "secret", &["~*", "&*", "+@all"]);
+        // Without the page's quotes, the shell would expand `$cret` and end the assignment at `&`.
+        let url = server.create_user("ops", "se$cret", &["~*", "&*", "+@all"]);
+        let url = format!("{url}?db=0&protocol=resp3");
         let settings = blocks("env")[0].replace("redis://:secret@redis1:6379", &url);
         assert!(settings.contains(&url), "{settings}");
         fs::write(host.path("redlatch.env"), settings).unwrap();
@@ -96,6 +98,22 @@ async fn install_command_builds_cli_of_checkout() {
     let cargo_args = fs::read_to_string(host.path("asked")).unwrap();
     let install = "install --locked --path . --features cli --root ";
     assert!(cargo_args.starts_with(install), "{cargo_args}");
+}
+
+/// A shell removes the quotes, whereas Docker's `--env-file` passes them on as part of the value.
+#[tokio::test]
+async fn quoted_env_file_gives_same_settings_in_shell_and_docker() {
+    let server = Server::start();
+    let host = Host::new(&server, "true").await;
+    let in_shell = "set -a; . /etc/redlatch.env; redlatch run --min-hold 1m nightly report";
+    host.shell(in_shell, "bin").await.assert_code(0);
+    assert!(server.get("jobs:nightly").is_some());
+
+    let settings = fs::read_to_string(host.path("redlatch.env")).unwrap();
+    let mut in_docker = Command::new(host.path("bin/redlatch"));
+    in_docker.env_clear().envs(settings.lines().map(|line| line.split_once('=').unwrap()));
+    in_docker.args(["inspect", "nightly"]);
+    run(in_docker).await.assert_code(0);
 }
 
 #[tokio::test]
