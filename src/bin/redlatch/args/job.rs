@@ -96,7 +96,8 @@ pub(crate) struct Run {
     /// Keep the lock at least this long, even if the command ends earlier [default: off]
     ///
     /// Makes a short job that several hosts start in the same minute run only once, even if their clocks differ.
-    /// Combine it with --no-wait. It can be at most as long as a restart quarantine.
+    /// Combine it with --no-wait. It can be at most as long as a restart quarantine. If redlatch is killed with
+    /// KILL, the lock expires after its TTL instead.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) min_hold: Option<Duration>,
 
