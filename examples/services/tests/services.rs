@@ -19,39 +19,39 @@ async fn web_service_responds_and_releases_before_shutdown() {
     let address = read_after(&mut lines, "listens on ").await;
 
     let mut request = TcpStream::connect(address).await.unwrap();
-    let head = b"POST /orders/42/payment HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
+    let head = b"POST /reports/42 HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
     request.write_all(head).await.unwrap();
-    read_after(&mut lines, "charges with").await;
+    read_after(&mut lines, "renders report").await;
     let pid = service.id().unwrap().to_string();
     assert!(Command::new("kill").args(["-TERM", &pid]).status().await.unwrap().success());
     let mut response = String::new();
     timeout(TIMEOUT, request.read_to_string(&mut response)).await.unwrap().unwrap();
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
-    assert!(response.contains("paid with fencing token"), "{response}");
+    assert!(response.ends_with("saved"), "{response}");
 
     assert_eq!(read_after(&mut lines, "locks left unreleased: ").await, "0");
     assert!(service.wait().await.unwrap().success());
 }
 
-/// Each payment takes 300 ms, and a request waits for at most a second.
+/// Each update takes 300 ms, and a request waits for at most a second.
 #[tokio::test]
-async fn contended_payments_get_409_with_retry_after() {
+async fn contended_updates_get_409_with_retry_after() {
     let mut service = command(env!("CARGO_BIN_EXE_web_service")).spawn().unwrap();
     let mut lines = BufReader::new(service.stdout.take().unwrap()).lines();
     let address = read_after(&mut lines, "listens on ").await;
-    let payments: Vec<_> = (0..8).map(|_| tokio::spawn(pay(address.clone()))).collect();
-    let (mut paid, mut refused) = (0, 0);
-    for payment in payments {
-        let response = timeout(TIMEOUT, payment).await.unwrap().unwrap();
+    let updates: Vec<_> = (0..8).map(|_| tokio::spawn(post_update(address.clone()))).collect();
+    let (mut saved, mut refused) = (0, 0);
+    for update in updates {
+        let response = timeout(TIMEOUT, update).await.unwrap().unwrap();
         if response.starts_with("HTTP/1.1 200 OK") {
-            paid += 1;
+            saved += 1;
         } else {
             assert!(response.starts_with("HTTP/1.1 409 Conflict"), "{response}");
             assert!(response.contains("retry-after: 1"), "{response}");
             refused += 1;
         }
     }
-    assert!(paid > 0 && refused > 0, "{paid} were paid, {refused} refused");
+    assert!(saved > 0 && refused > 0, "{saved} were saved, {refused} refused");
 }
 
 /// The Redis server accepts connections but never replies.
@@ -63,7 +63,7 @@ async fn outage_returns_503_with_retry_after() {
     let mut service = command.spawn().unwrap();
     let mut lines = BufReader::new(service.stdout.take().unwrap()).lines();
     let address = read_after(&mut lines, "listens on ").await;
-    let response = timeout(TIMEOUT, pay(address)).await.unwrap();
+    let response = timeout(TIMEOUT, post_update(address)).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 503 Service Unavailable"), "{response}");
     assert!(response.contains("retry-after: 1"), "{response}");
 }
@@ -73,16 +73,16 @@ async fn disconnected_client_leaves_no_lock() {
     let mut service = command(env!("CARGO_BIN_EXE_web_service")).spawn().unwrap();
     let mut lines = BufReader::new(service.stdout.take().unwrap()).lines();
     let address = read_after(&mut lines, "listens on ").await;
-    let aborted = tokio::spawn(pay(address.clone()));
-    read_after(&mut lines, "charges with").await;
+    let aborted = tokio::spawn(post_update(address.clone()));
+    read_after(&mut lines, "renders report").await;
     aborted.abort();
-    let response = timeout(TIMEOUT, pay(address)).await.unwrap();
+    let response = timeout(TIMEOUT, post_update(address)).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
 }
 
-async fn pay(address: String) -> String {
+async fn post_update(address: String) -> String {
     let mut request = TcpStream::connect(address).await.unwrap();
-    let head = b"POST /orders/42/payment HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
+    let head = b"POST /reports/42 HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
     request.write_all(head).await.unwrap();
     let mut response = String::new();
     request.read_to_string(&mut response).await.unwrap();

@@ -1,8 +1,8 @@
-//! An axum service that takes a lock for each payment, and leaves none behind when it is shut down.
+//! An axum service that updates each report under a lock with a fenced write, and leaves no lock behind at a shutdown.
 //!
 //! ```text
 //! cd examples/services
-//! cargo run --bin web_service            # then: curl -X POST http://ADDRESS/orders/42/payment
+//! cargo run --bin web_service            # then: curl -X POST http://ADDRESS/reports/42
 //! ../../scripts/with-redis 3 cargo run --bin web_service
 //! ```
 //!
@@ -11,7 +11,11 @@
 #[path = "../../../shared/mod.rs"]
 mod shared;
 
-use std::{error::Error, time::Duration};
+use std::{
+    error::Error,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use axum::{
     Router,
@@ -21,6 +25,7 @@ use axum::{
     routing::post,
 };
 use redlatch::{FencingToken, LockManager};
+use rusqlite::{Connection, params};
 use shared::{Log, manager, nodes};
 use tokio::{
     net::TcpListener,
@@ -28,13 +33,28 @@ use tokio::{
     time::sleep,
 };
 
+#[derive(Clone)]
+struct App {
+    manager: LockManager,
+    /// In memory, so that a statement does not block the runtime.
+    db: Arc<Mutex<Connection>>,
+}
+
+impl App {
+    fn new(manager: LockManager) -> rusqlite::Result<Self> {
+        let db = Connection::open_in_memory()?;
+        db.execute("CREATE TABLE reports (id BIGINT PRIMARY KEY, token BIGINT, body TEXT)", [])?;
+        Ok(Self { manager, db: Arc::new(Mutex::new(db)) })
+    }
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
-    let log = Log::start("A service that locks each payment", &nodes);
+    let log = Log::start("A service that locks each report", &nodes);
     let manager = manager(nodes)?;
-    let service =
-        Router::new().route("/orders/{id}/payment", post(pay)).with_state(manager.clone());
+    let app = App::new(manager.clone())?;
+    let service = Router::new().route("/reports/{id}", post(update_report)).with_state(app);
 
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -54,38 +74,83 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+// The recipe "A web handler" in docs/recipes.md quotes the next two functions, and a test compares the texts.
+
 /// If the client disconnects, axum drops this future at its current await, and the lock is released. Work that must
 /// complete regardless belongs in its own task: `tokio::spawn(request.run(..)).await`. Work that blocks belongs in a
 /// thread that owns the lock: `spawn_blocking(move || request.blocking_run(..)).await`.
-async fn pay(State(manager): State<LockManager>, Path(id): Path<u32>) -> Response {
-    let request = manager.lock(format!("order:{id}:payment")).wait_timeout(Duration::from_secs(1));
-    match request.run(async |guard| charge(guard.fencing_token()).await).await {
-        Ok(receipt) => receipt.into_response(),
-        Err(error) => error_response(&error),
-    }
-}
-
-/// Maps contention to 409 with `Retry-After`. All other errors are not the client's fault, and map to 5xx.
-fn error_response(error: &redlatch::Error) -> Response {
-    if error.is_contended() {
-        return (StatusCode::CONFLICT, [(RETRY_AFTER, "1")], "this order is being paid")
-            .into_response();
-    }
-    println!("lock error: {error}");
-    if error.is_unavailable() {
-        return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "try again later")
-            .into_response();
-    }
-    let status = match error {
-        redlatch::Error::Config { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+async fn update_report(State(app): State<App>, Path(id): Path<u32>) -> Response {
+    let request = app.manager.lock(format!("report:{id}")).wait_timeout(Duration::from_secs(1));
+    let work = request.run(async |guard| {
+        let body = render(id).await;
+        save(&app.db.lock().unwrap(), guard.fencing_token(), &body, id)
+    });
+    let retry_after = [(RETRY_AFTER, "1")];
+    let (status, cause) = match work.await {
+        Ok(Ok(1..)) => return "saved".into_response(),
+        Err(error) if error.is_contended() => {
+            return (StatusCode::CONFLICT, retry_after).into_response();
+        }
+        Ok(Ok(0)) => (StatusCode::SERVICE_UNAVAILABLE, "a later holder has written".to_owned()),
+        Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        Err(error) if error.is_config() => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()), // outage or lost lock
     };
-    (status, "the payment may be incomplete: check the order before retrying").into_response()
+    eprintln!("report {id}: {cause}");
+    (status, retry_after).into_response()
 }
 
-/// Stands in for the database and the payment provider. The recipe "A payment" has the SQL statements.
-async fn charge(token: FencingToken) -> String {
-    println!("charges with fencing token {token}");
+/// Returns the number of rows written, which is 0 if the row has a higher token.
+fn save(db: &Connection, token: FencingToken, body: &str, id: u32) -> rusqlite::Result<usize> {
+    let upsert = "INSERT INTO reports (token, body, id) VALUES ($1, $2, $3)
+        ON CONFLICT (id) DO UPDATE SET token = excluded.token, body = excluded.body
+        WHERE reports.token <= excluded.token";
+    db.execute(upsert, params![token.as_i64(), body, id])
+}
+
+/// Stands in for slow async work.
+async fn render(id: u32) -> String {
+    println!("renders report {id}");
     sleep(Duration::from_millis(300)).await;
-    format!("paid with fencing token {token}")
+    format!("the figures of report {id}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn update(app: &App) -> StatusCode {
+        update_report(State(app.clone()), Path(42)).await.status()
+    }
+
+    fn stored(app: &App) -> (i64, String) {
+        let select = "SELECT token, body FROM reports WHERE id = 42";
+        app.db.lock().unwrap().query_row(select, [], |row| row.try_into()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn each_update_stores_its_body_and_a_higher_token() {
+        let app = App::new(LockManager::in_memory()).unwrap();
+        assert_eq!(update(&app).await, StatusCode::OK);
+        let (first_token, body) = stored(&app);
+        assert_eq!(body, "the figures of report 42");
+        assert_eq!(update(&app).await, StatusCode::OK);
+        assert!(stored(&app).0 > first_token);
+    }
+
+    #[tokio::test]
+    async fn update_with_stale_token_gets_503_and_writes_nothing() {
+        let app = App::new(LockManager::in_memory()).unwrap();
+        let later = FencingToken::new(1 << 53);
+        save(&app.db.lock().unwrap(), later, "newer", 42).unwrap();
+        assert_eq!(update(&app).await, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(stored(&app), (later.as_i64(), "newer".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn database_error_gets_500() {
+        let app = App::new(LockManager::in_memory()).unwrap();
+        app.db.lock().unwrap().execute("DROP TABLE reports", []).unwrap();
+        assert_eq!(update(&app).await, StatusCode::INTERNAL_SERVER_ERROR);
+    }
 }
