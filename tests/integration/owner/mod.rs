@@ -5,6 +5,7 @@ mod chosen_owner;
 mod forget_and_close;
 mod holder_names;
 mod release_by_owner;
+mod renew_by_key;
 mod several_guards;
 mod shared_owner;
 mod tickets;
