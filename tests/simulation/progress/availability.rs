@@ -6,7 +6,7 @@
 //! # Conditions
 //!
 //! With all nodes healthy there are none, and rivals keep trying throughout. With a stopped or hung minority, these are the
-//! exceptions of promise 3 in `docs/promises.md`:
+//! exceptions of promise 3 in `docs/proofs.md`:
 //!
 //! 1. **An extend needs nodes that can be healed.** Rivals have stopped trying, and their attempts are undone. If a counter
 //!    has moved, a lock with a chosen owner must already *stand*: a majority of working nodes has its key with exactly its token.
