@@ -285,7 +285,7 @@ impl<'a> SlotSearch<'a> {
             // The failure may be specific to this key: a permanent error on it, or a cluster shard that is down.
             self.unusable_indices.push(index);
         } else {
-            return Err(self.replace_if_cut_short(failure));
+            return Err(self.last_held_error_if_timed_out(failure));
         }
         self.failures.add(failure);
         Ok(None)
@@ -293,7 +293,7 @@ impl<'a> SlotSearch<'a> {
 
     /// A search takes several round trips, so the deadline often cuts one short although the nodes are healthy. If the
     /// search has found a lock held before that, reports that lock instead of the missing replies.
-    fn replace_if_cut_short(&mut self, failure: AttemptError) -> AttemptError {
+    fn last_held_error_if_timed_out(&mut self, failure: AttemptError) -> AttemptError {
         let is_cut_short = failure.error.is_unavailable()
             && self.params.deadline.is_some_and(|deadline| deadline <= Instant::now());
         match self.last_held_error.take_if(|_| is_cut_short) {
