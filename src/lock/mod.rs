@@ -4,15 +4,18 @@
 //! acquire loop, and wrapping the acquired claim in a [`LockGuard`].
 
 pub(crate) mod any_request;
-mod blocking;
 pub(crate) mod guard;
 pub(crate) mod loss;
-pub(crate) mod once;
 pub(crate) mod options;
 pub(crate) mod request;
 pub(crate) mod set;
 pub(crate) mod set_request;
 pub(crate) mod setters;
+
+// rustdoc lists a type's methods in the order of these declarations, and `acquire` should come first.
+pub(crate) mod once;
+
+mod blocking;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
