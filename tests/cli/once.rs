@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
+use tokio::time::timeout;
 
 use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
-use crate::support::{Server, eventually, millis, secs, with_timeout};
+use crate::support::{MAX_WAIT, Server, eventually, millis, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
@@ -92,14 +93,18 @@ async fn once_rejects_excessive_period_and_min_hold() {
     run_on(&servers, &both).await.assert_code(64);
 }
 
+/// The TTL in `run_round`. It leaves time for several round trips to a slow server.
+const TTL: Duration = secs(8);
+
 /// Five processes start the same job at once. Two are killed while running it, and one run of the job fails.
 #[tokio::test]
 async fn once_succeeds_exactly_once_despite_crashes_and_failure() {
     let servers = Server::start_many(3);
     // Run several rounds concurrently, because each waits for two TTLs.
-    let rounds = stream::iter(0..rounds()).for_each_concurrent(4, async |round| {
+    let rounds = stream::iter(0..rounds()).for_each_concurrent(7, async |round| {
         let (workdir, key) = (WorkDir::new(), format!("job{round}"));
-        with_timeout(run_round(&servers, &workdir, &key)).await;
+        let round_ended = timeout(2 * TTL + MAX_WAIT, run_round(&servers, &workdir, &key));
+        round_ended.await.expect("the round ends");
         let successes = workdir.read("succeeded").lines().count();
         assert_eq!(successes, 1, "round {round}");
     });
@@ -110,8 +115,9 @@ async fn run_round(servers: &[Server], workdir: &WorkDir, key: &str) {
     // The first two runs kill their redlatch process, the third fails, and the fourth succeeds.
     let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
+    let ttl = format!("{}s", TTL.as_secs());
     let args =
-        ["run", "--ttl", "3s", "--once", "24h", "--wait", "1h", key, "--", "sh", "-c", script];
+        ["run", "--ttl", &ttl, "--once", "24h", "--wait", "1h", key, "--", "sh", "-c", script];
     let mut processes: Vec<_> = (0..5)
         .map(|_| {
             let mut command = redlatch(servers, &args);

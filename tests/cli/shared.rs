@@ -2,9 +2,10 @@
 
 use redlatch::OwnerToken;
 use serde_json::{Value, json};
+use tokio::{select, time::sleep};
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually};
+use crate::support::{Server, eventually, millis};
 #[cfg(target_os = "linux")]
 use crate::terminal::Session;
 use crate::workdir::WorkDir;
@@ -143,11 +144,23 @@ async fn reader_behind_waiting_writer_does_not_blame_a_holder() {
 #[tokio::test]
 async fn writer_behind_older_request_does_not_blame_a_holder() {
     let servers = [Server::start()];
-    // The first refusal cuts the turn to 300 ms, so a slow run can get the lock.
-    eventually("a writer times out behind the turn", async || {
+    let store_turn = || {
         servers[0].command(&["SET", "{k}:fence", "05", "EX", "600"]);
         servers[0].command(&["SET", "{k}:{next}:fence", "1r", "EX", "600"]);
-        let ended = run_on(&servers, &["run", "--wait", "100ms", "k", "true"]).await;
+    };
+    // A refusal cuts the turn to 300 ms, so it is stored again and again.
+    let keep_turn = async || loop {
+        sleep(millis(20)).await;
+        store_turn();
+    };
+    // The wait may end before a slow server has replied, so each run waits longer.
+    let mut wait = millis(50);
+    eventually("a writer times out behind the turn", async || {
+        wait *= 2;
+        store_turn();
+        let args = ["run", "--wait", &format!("{}ms", wait.as_millis()), "k", "true"];
+        let ended =
+            select! { ended = run_on(&servers, &args) => ended, ended = keep_turn() => ended };
         ended.code == 75 && ended.err.contains("did not acquire k: an older request is waiting")
     })
     .await;

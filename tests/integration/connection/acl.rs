@@ -288,9 +288,11 @@ async fn assert_leaves_no_lock(fixture: &Fixture, manager: &LockManager) {
     // Redis does not roll back a failed script, so the script itself must not leave the lock behind.
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    for server in fixture.servers() {
-        eventually("the counter is denied", async || acl_denials_for_key(server, "{k}:fence") > 0)
-            .await;
+    // The acquire fails once a majority has denied it, and may then never reach a slow server.
+    let servers = fixture.servers();
+    let denying = servers.iter().filter(|server| acl_denials_for_key(server, "{k}:fence") > 0);
+    assert!(denying.count() > servers.len() / 2);
+    for server in servers {
         assert_eq!(server.lock_keys(), Vec::<String>::new());
     }
 }

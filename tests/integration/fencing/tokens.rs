@@ -160,25 +160,27 @@ async fn held_mark_does_not_shorten_counter_ttl(fixture: Fixture) {
 /// invalid.
 async fn invalid_counter_fails_acquire_and_is_left_unchanged(fixture: Fixture) {
     let command = |args: &[&str]| fixture.servers().iter().for_each(|s| drop(s.command(args)));
-    for write in [
-        &["SET", "{k}:fence", "garbage"][..],
-        &["SET", "{k}:fence", "7 of 9"],
-        &["SET", "{k}:fence", ""],
-        &["SET", "{k}:fence", "9000000000000001"],
-        &["SET", "{k}:fence", "99999999999999999999"],
-        &["HSET", "{k}:fence", "field", "7"],
-    ] {
-        command(&["DEL", "{k}:fence"]);
-        command(write);
-        command(&["PEXPIRE", "{k}:fence", "100000"]);
+    let writes = [
+        ("SET", &["garbage"][..]),
+        ("SET", &["7 of 9"]),
+        ("SET", &[""]),
+        ("SET", &["9000000000000001"]),
+        ("SET", &["99999999999999999999"]),
+        ("HSET", &["field", "7"]),
+    ];
+    for (n, write) in writes.into_iter().enumerate() {
+        // Each case has its own key, because a slow server may run an acquire only during the next case.
+        let (key, fence) = (format!("k{n}"), format!("{{k{n}}}:fence"));
+        command(&[&[write.0, &fence], write.1].concat());
+        command(&["PEXPIRE", &fence, "100000"]);
         let before: Vec<_> = fixture.servers().iter().map(Server::dump_all).collect();
         let manager = fixture.manager();
-        let error = with_timeout(manager.lock("k").ttl(secs(600)).try_acquire()).await.unwrap_err();
+        let error = with_timeout(manager.lock(key).ttl(secs(600)).try_acquire()).await.unwrap_err();
         assert!(error.is_unavailable(), "{write:?}: {error:?}");
         assert_eq!(with_timeout(manager.close()).await, 0);
         let after: Vec<_> = fixture.servers().iter().map(Server::dump_all).collect();
         assert_eq!(after, before, "{write:?}");
-        let left = |server: &Server| server.pttl("{k}:fence");
+        let left = |server: &Server| server.pttl(&fence);
         assert!(fixture.servers().iter().all(|s| left(s).is_some_and(|left| left <= secs(100))));
     }
 }
