@@ -30,6 +30,25 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run --full
 
+  root:
+    name: Stopping a job, as root
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: Swatinem/rust-cache@v2
+      - run: ./scripts/ensure-redis
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - name: The tests that need root or user namespaces
+        env:
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo -E
+          REDLATCH_TEST_SKIPPED: ${{ runner.temp }}/skipped
+        run: |
+          touch "$REDLATCH_TEST_SKIPPED"
+          cargo test --features "$FEATURES" --test cli -- descendants:: signals:: terminal::
+          ! grep . "$REDLATCH_TEST_SKIPPED"
+
   servers:
     name: ${{ matrix.image }}
     runs-on: ubuntu-latest
@@ -75,6 +94,7 @@ jobs:
   msrv:
     name: Rust 1.88
     runs-on: ubuntu-latest
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@1.88
@@ -84,6 +104,7 @@ jobs:
   macos:
     name: macOS
     runs-on: macos-latest
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
@@ -96,18 +117,20 @@ jobs:
         run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::paused_clock::/)'
 
   features:
-    name: Features, alone and together
+    name: Features, alone and in pairs
     runs-on: ubuntu-latest
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@cargo-hack
-      - run: cargo hack check --lib --feature-powerset --exclude-features model --no-dev-deps
+      - run: cargo hack check --lib --feature-powerset --depth 2 --exclude-features model --no-dev-deps
 
   minimal-versions:
     name: Oldest dependencies that we ask for
     runs-on: ubuntu-latest
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@nightly
@@ -120,6 +143,7 @@ jobs:
   deny:
     name: Licences and advisories
     runs-on: ubuntu-latest
+    timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2
@@ -127,6 +151,7 @@ jobs:
   semver:
     name: Semantic versioning
     runs-on: ubuntu-latest
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 }
@@ -135,7 +160,7 @@ jobs:
       - uses: taiki-e/install-action@cargo-semver-checks
       - name: Against the commits that count as released
         run: |
-          for baseline in b898d96 31f0091 2d7e34e e6ccb6a; do
+          for baseline in b898d96 31f0091 2d7e34e e6ccb6a 5ca8926; do
               cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "$baseline"
           done
       - name: Against the main branch

@@ -15,6 +15,7 @@ jobs:
   binaries:
     name: ${{ matrix.target }}
     runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
@@ -46,6 +47,7 @@ jobs:
     if: github.ref_type == 'tag'
     needs: binaries
     runs-on: ubuntu-latest
+    timeout-minutes: 10
     steps:
       - uses: actions/download-artifact@v4
         with: { merge-multiple: true }

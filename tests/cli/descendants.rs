@@ -199,7 +199,7 @@ fn is_sleeping(pid: impl std::fmt::Display) -> bool {
 #[tokio::test]
 async fn job_under_su_is_stopped() {
     if !getuid().is_root() {
-        eprintln!("skipped: su requires root");
+        Server::skip("su requires root");
         return;
     }
     for signal in [Signal::TERM, Signal::KILL] {
@@ -216,7 +216,7 @@ async fn job_under_su_is_stopped() {
 #[tokio::test]
 async fn unkillable_child_in_new_session_is_not_reported_as_ended() {
     if !getuid().is_root() {
-        eprintln!("skipped: running a command as another user requires root");
+        Server::skip("running a command as another user requires root");
         return;
     }
     let servers = [Server::start()];

@@ -200,7 +200,7 @@ async fn process_in_own_session_survives_normal_exit() {
 #[tokio::test]
 async fn unkillable_process_prevents_release() {
     if !getuid().is_root() {
-        eprintln!("skipped: running a command as another user requires root");
+        Server::skip("running a command as another user requires root");
         return;
     }
     let servers = [Server::start()];
