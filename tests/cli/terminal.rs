@@ -153,6 +153,15 @@ async fn pager_is_continued_if_command_exits_right_after_its_prompt() {
     session.wait_for_output("got one two").await;
 }
 
+#[tokio::test]
+async fn stopped_process_of_calling_script_stays_stopped() {
+    let server = Server::start();
+    let line = "sleep 600 & kill -STOP $!; until grep -q ') T ' /proc/$!/stat; do sleep 0.02; done
+        redlatch run k true; grep State /proc/$!/status; kill -KILL $!";
+    let seen = Session::start(&server, line).rest().await;
+    assert!(seen.contains("(stopped)"), "{seen}");
+}
+
 /// The foreground group has no ID in the namespace, which must not be mistaken for a terminal that is gone.
 #[tokio::test]
 async fn command_in_other_pid_namespace_waits_for_terminal() {

@@ -153,7 +153,7 @@ impl Request<'_> {
 }
 
 /// Reads the lock. A key that the failed nodes could complete to a majority counts as held, because it blocks an acquire
-/// as a held lock does. Fails if that could be true of several keys.
+/// as a held lock does. Fails if the other nodes then show different holders.
 async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure> {
     let status = manager.inspect(key).await?;
     let is_certain = status.is_held();
@@ -164,7 +164,7 @@ async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure
     let has_no_rival = status.votes().iter().filter_map(NodeVote::owner_token).all(is_holder);
     if status.is_held() && !is_certain && !has_no_rival {
         return Err(Failure::UnknownHolder(format!(
-            "cannot tell who holds {} while servers are down; the key on each node: {}",
+            "cannot tell who holds {} while servers are down, so try again when they are back; the key on each node: {}",
             printable(key),
             format_votes(&status)
         )));

@@ -74,7 +74,9 @@ impl Terminal {
         {
             without_ttou(|| tcsetpgrp(tty, getpgrp()));
             // Another process of the pipeline, such as a pager, may have been stopped for accessing the terminal.
-            let _sent = kill_current_process_group(Signal::CONT);
+            if !Self::is_interactive() {
+                let _sent = kill_current_process_group(Signal::CONT);
+            }
         }
     }
 
