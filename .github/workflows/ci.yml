@@ -46,7 +46,8 @@ jobs:
           REDLATCH_TEST_SKIPPED: ${{ runner.temp }}/skipped
         run: |
           touch "$REDLATCH_TEST_SKIPPED"
-          cargo test --features "$FEATURES" --test cli -- descendants:: signals:: terminal::
+          chmod o+x "$HOME" # in a user namespace, root has no special rights to the files of other users
+          cargo test --features "$FEATURES" --test cli -- daemons:: descendants:: signals:: terminal::
           ! grep . "$REDLATCH_TEST_SKIPPED"
 
   servers:

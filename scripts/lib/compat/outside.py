@@ -104,25 +104,24 @@ def programs(work, features):
 
 def documentation(work, features):
     done = cargo(work, "test", "--doc", "--features", features)
-    report_examples(done.stdout, done.stderr)
+    report_examples(done)
 
 
-def report_examples(stdout: str, stderr: str) -> None:
+def report_examples(done: subprocess.CompletedProcess[str]) -> None:
     """Reports each failed example in the output of `cargo test --doc`, however rustdoc names it."""
-    for name in re.findall(r"^test (.*) \.\.\. FAILED$", stdout, re.M):
+    for name in re.findall(r"^test (.*) \.\.\. FAILED$", done.stdout, re.M):
         title = re.escape(re.sub(r" - (compile|should panic).*$", "", name))
-        section = re.search(rf"^---- {title} stdout ----\n(.*?)\n(?:----|failures:)", stdout, re.S | re.M)
+        section = re.search(rf"^---- {title} stdout ----\n(.*?)\n(?:----|failures:)", done.stdout, re.S | re.M)
         error = re.search(r"error(?:\[\w+\])?: .*|panicked at.*\n.*", section[1] if section else "")
         broken(f"documentation: {name}: {' '.join(error[0].split()) if error else '?'}")
     # The examples that rustdoc cannot merge into one program have a result of their own.
-    tally = re.findall(r"test result: .*?(\d+) passed; (\d+) failed", stdout)
+    tally = re.findall(r"test result: .*?(\d+) passed; (\d+) failed", done.stdout)
     passed, failed = (sum(int(result[column]) for result in tally) for column in (0, 1))
-    if failed > sum(line.startswith("documentation: ") for line in BREAKS):
+    if not tally or done.returncode and not failed:
+        broken(f"documentation cannot be tested: {done.stderr[-600:]!r}")
+    elif failed > sum(line.startswith("documentation: ") for line in BREAKS):
         broken(f"documentation: {failed} examples failed, and not all of their names were found")
-    if not tally:
-        broken(f"documentation cannot be tested: {stderr[-600:]!r}")
-    else:
-        print(f"figure documentation: {passed} passed; {failed} failed", flush=True)
+    print(f"figure documentation: {passed} passed; {failed} failed", flush=True)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import subprocess
 import unittest
 
 import outside
@@ -10,11 +11,11 @@ PASSED = "test result: ok. 7 passed; 0 failed; 0 ignored\n"
 FAILED = "test result: FAILED. 2 passed; 1 failed; 0 ignored\n"
 
 
-def report(stdout: str) -> list[str]:
-    """Return the breaks for this output."""
+def report(stdout: str, code: int = 101) -> list[str]:
+    """Return the breaks for this output and exit code."""
     outside.BREAKS.clear()
     with contextlib.redirect_stdout(io.StringIO()):
-        outside.report_examples(stdout, "")
+        outside.report_examples(subprocess.CompletedProcess([], code, stdout, ""))
     return sorted(outside.BREAKS)
 
 
@@ -30,10 +31,11 @@ class ReportExamples(unittest.TestCase):
         self.assertEqual(len(report(PASSED + FAILED)), 1)
 
     def test_missing_result_is_reported(self) -> None:
-        self.assertEqual(len(report("")), 1)
+        self.assertEqual(len(report("", 0)), 1)
+        self.assertEqual(len(report(PASSED)), 1)
 
     def test_passed_examples_are_no_break(self) -> None:
-        self.assertEqual(report(PASSED + PASSED), [])
+        self.assertEqual(report(PASSED + PASSED, 0), [])
 
 
 if __name__ == "__main__":
