@@ -20,8 +20,9 @@ const SHORT_TTL: Duration = Duration::from_secs(100);
 
 /// Returns `false` if `owner` does not hold the lock.
 async fn renew(manager: &LockManager, key: &str, owner: &OwnerToken) -> redlatch::Result<bool> {
+    let ttl = Duration::from_secs(600); // unlike PEXPIRE, a renewal never shortens the lock
     let token = manager.inspect(key).await?.fencing_token().unwrap_or(FencingToken::NONE);
-    let ticket = LockTicket::new(key, owner.clone(), token, Duration::from_secs(600));
+    let ticket = LockTicket::new(key, owner.clone(), token, ttl);
     match manager.adopt(ticket).await {
         Ok(guard) => guard.forget(), // dropping the guard would release the lock
         Err(error) if error.is_not_held() => return Ok(false),
@@ -117,6 +118,18 @@ async fn renewal_does_not_affect_existing_guard(fixture: Fixture) {
     assert!(guard.is_valid());
     drop(guard);
     fixture.wait_until_deleted("k").await;
+}
+
+#[tokio::test]
+async fn renewal_with_node_down_needs_lock_on_both_other_nodes() {
+    let fixture = Fixture::with_servers(3);
+    let (manager, owner) = (fixture.manager(), instance(7));
+    manager.lock("k").owner(owner.clone()).await.unwrap().forget();
+    fixture.wait_until_set("k").await;
+    fixture.servers()[2].kill();
+    assert!(renew(&manager, "k", &owner).await.unwrap());
+    fixture.servers()[1].del("k");
+    assert!(renew(&manager, "k", &owner).await.unwrap_err().is_unavailable());
 }
 
 /// Renews with a new manager, and closes it so that any release would have been sent.
