@@ -136,6 +136,7 @@ async fn hup_handled_by_command_does_not_cancel_next_campaign() {
 }
 
 /// The signal was meant for the command, which has exited by the time redlatch handles it.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn hup_during_termination_does_not_cancel_next_campaign() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());

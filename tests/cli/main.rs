@@ -31,6 +31,7 @@ mod doctor;
 mod exit_codes;
 mod inspect;
 mod lead;
+#[cfg(target_os = "linux")]
 mod leftovers;
 mod list;
 mod loss;

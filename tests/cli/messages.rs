@@ -133,6 +133,7 @@ async fn script_without_interpreter_line_runs_in_shell() {
     run(command).await.assert_code(7).assert_stdout("e 0 \n");
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn unknown_binary_format_is_not_run_in_shell() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);

@@ -179,6 +179,7 @@ async fn nodes_are_read_from_nodes_file() {
 }
 
 /// While SIGCHLD is ignored, the kernel discards the exit statuses of children.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn password_command_works_when_sigchld_is_ignored() {
     let servers = [Server::start()];

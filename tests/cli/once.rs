@@ -113,7 +113,7 @@ async fn once_succeeds_exactly_once_despite_crashes_and_failure() {
 
 async fn run_round(servers: &[Server], workdir: &WorkDir, key: &str) {
     // The first two runs kill their redlatch process, the third fails, and the fourth succeeds.
-    let script = "n=$(ls -d turn* 2>/dev/null | wc -l); mkdir turn$n || exit 9
+    let script = "n=$(ls -d turn* 2>/dev/null | wc -l | tr -d ' '); mkdir turn$n || exit 9
                   case $n in 0|1) kill -KILL $PPID; exit 8;; 2) exit 7;; *) echo $n >> succeeded;; esac";
     let ttl = format!("{}s", TTL.as_secs());
     let args =

@@ -21,6 +21,10 @@ const ALL: [(Signal, &str); 6] = [
 async fn forwarded_signals_reach_command_and_its_children() {
     let servers = [Server::start()];
     for (signal, name) in ALL {
+        // macOS has bash 3.2, in which a background job cannot trap these two.
+        if cfg!(target_os = "macos") && matches!(signal, Signal::INT | Signal::QUIT) {
+            continue;
+        }
         let workdir = WorkDir::new();
         // bash can lose an INT that arrives just as a foreground child exits, hence `wait $!`.
         let script = format!(
@@ -147,6 +151,7 @@ async fn signal_cancels_wait_and_leaves_no_key() {
     assert_eq!(servers[0].lock_keys(), ["k"]);
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn inherited_ignored_signal_stays_ignored() {
     let servers = [Server::start()];
@@ -165,6 +170,7 @@ async fn inherited_ignored_signal_stays_ignored() {
 }
 
 /// redlatch adopts these orphans, so no other process would reap them.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn orphans_outside_process_group_are_reaped() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
@@ -182,6 +188,7 @@ async fn orphans_outside_process_group_are_reaped() {
     running.finish().await.assert_code(143);
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn process_in_own_session_survives_normal_exit() {
     let servers = [Server::start()];
@@ -197,6 +204,7 @@ async fn process_in_own_session_survives_normal_exit() {
 }
 
 /// redlatch cannot kill a process of another user, so it must not release the lock.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn unkillable_process_prevents_release() {
     if !getuid().is_root() {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -39,13 +39,10 @@ impl WorkDir {
         eventually(&format!("{file} is written"), async || !self.read(file).is_empty()).await;
     }
 
-    /// The last Unix time that a [`heartbeat_script`] wrote to `file`.
+    /// The Unix time at which a [`heartbeat_script`] last wrote to `file`.
     pub(crate) fn last_heartbeat(&self, file: &str) -> Duration {
-        let text = self.read(file);
-        let timestamp = text.lines().rfind(|line| line.len() == "1234567890123".len());
-        Duration::from_millis(
-            timestamp.expect("a heartbeat was written").parse().expect("a heartbeat is a number"),
-        )
+        let metadata = fs::metadata(self.path(file)).expect("a heartbeat was written");
+        metadata.modified().unwrap().duration_since(UNIX_EPOCH).unwrap()
     }
 
     /// Waits until the process whose PID is in `file` no longer exists.
@@ -72,9 +69,9 @@ impl Drop for WorkDir {
     }
 }
 
-/// Shell code that ignores TERM, writes its PID to `NAME.pid`, and appends the time to `NAME` until it is killed.
+/// Shell code that ignores TERM, writes its PID to `NAME.pid`, and appends lines to `NAME` until it is killed.
 pub(crate) fn heartbeat_script(name: &str) -> String {
     format!(
-        "(trap '' TERM; exec sh -c 'echo $$ > {name}.pid; while :; do date +%s%3N >> {name}; sleep 0.02; done')"
+        "(trap '' TERM; exec sh -c 'echo $$ > {name}.pid; while :; do echo >> {name}; sleep 0.02; done')"
     )
 }
