@@ -117,6 +117,16 @@ jobs:
       - name: In-memory tests
         run: cargo nextest run --test integration --features "$FEATURES" -E 'test(in_memory) | test(/^memory::paused_clock::/)'
 
+  windows:
+    name: Quick start on Windows
+    runs-on: windows-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo run --example quickstart
+
   features:
     name: Features, alone and in pairs
     runs-on: ubuntu-latest
