@@ -53,17 +53,22 @@ pub(super) struct Pipeline {
     pub(super) failure_count: u32,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
+    /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant.
+    pub(super) has_timed_out_grant: bool,
     /// Anything but `UntilAnswered` means that no new requests will come. This can happen in any status.
     pub(super) retention: Retention,
     /// `None` if the driver has already been woken, or has not been polled yet.
     pub(super) driver_waker: Option<Waker>,
 }
 
-/// How long a connection that takes no new requests stays open for an unanswered acquire or heal.
+/// How long a connection that takes no new requests stays open for an unanswered acquire or heal, and for its undo.
 ///
 /// A release that was confirmed on another connection is no reason to close it. The kernel goes on retransmitting for a
 /// closed socket, one segment first. The server would grant the acquire in that segment, and its reply would draw a RST,
 /// which discards the undo.
+///
+/// The reply to the acquire is no reason either. With TLS, Redis reads one record at a time, so a RST also discards the
+/// undos that it has received but not read yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     UntilAnswered,
@@ -101,6 +106,7 @@ impl Pipeline {
             status: PipelineStatus::Open,
             failure_count: failure_count.saturating_add(1),
             needs_undo: None,
+            has_timed_out_grant: false,
             retention: Retention::UntilAnswered,
             driver_waker: None,
         }
@@ -209,8 +215,8 @@ impl Pipeline {
         Retirement { since: Instant::now(), cause: cause.clone(), failure_count }
     }
 
-    /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no acquire or
-    /// heal is within its [`Retention`].
+    /// Whether the driver can exit: the connection is closing or retired, no caller waits for a reply, and no acquire,
+    /// heal or undo is within its [`Retention`].
     pub(super) fn is_done(&self) -> bool {
         if self.retention == Retention::UntilAnswered && self.status.is_open() {
             return false;
@@ -223,7 +229,9 @@ impl Pipeline {
             Retention::UntilExpiry => now < claim.read(ClaimState::max_expiry),
             Retention::None => false,
         };
-        !has_waiters && !self.granting_claims().any(is_retained)
+        let releases = self.queue.requests().filter_map(OutgoingRequest::as_release);
+        let undone_claims = releases.filter(|_| self.has_timed_out_grant).map(|undo| &*undo.claim);
+        !has_waiters && !self.granting_claims().chain(undone_claims).any(is_retained)
     }
 
     /// Makes the close of a native socket discard its unacknowledged data if an acquire or heal is unanswered, so that the

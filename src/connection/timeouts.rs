@@ -211,6 +211,7 @@ impl Connection {
                 NextTimeout::Idle => break None,
             };
             deferred.timeout_count += 1;
+            pipeline.has_timed_out_grant |= request.granting_claim().is_some();
             match request {
                 OutgoingRequest::Command(claim_cmd) => {
                     let completion = Completion::TimedOut(failure.clone());

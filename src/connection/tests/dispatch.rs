@@ -97,7 +97,7 @@ fn broken_cluster_shard_causes_no_backoff() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retired_connection_stays_open_only_for_unanswered_acquire() {
+async fn retired_connection_stays_open_for_acquire_but_not_for_release_alone() {
     for (request, stays_open) in [(ACQUIRE, true), (RELEASE, false)] {
         let connection = driverless(SINGLE_SERVER);
         let claim = claim();
@@ -112,6 +112,50 @@ async fn retired_connection_stays_open_only_for_unanswered_acquire() {
         claim.finish();
         assert_eq!(pipeline.is_done(), !stays_open, "the server may still grant the acquire");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_connection_stays_open_until_undo_is_answered() {
+    for is_sent_before_retirement in [true, false] {
+        let ((connection, mut server), claim) = (connection(1 << 16), claim());
+        send(&connection, command(&claim, ACQUIRE));
+        sleep(2 * NODE_TIMEOUT).await;
+        claim.withdraw();
+        let release = command(&claim, RELEASE);
+        if is_sent_before_retirement {
+            send(&connection, release);
+            connection.mark_replaced();
+        } else {
+            connection.mark_replaced();
+            connection.send_undo(release.as_release().unwrap());
+        }
+        sleep(2 * TTL).await;
+        server.write_all(b"+OK\r\n").await.unwrap();
+        sleep(TTL).await;
+        assert!(!connection.is_broken());
+
+        let pipeline = || lock(&connection.pipeline);
+        let undo = pipeline().queue.requests().find_map(OutgoingRequest::as_release).cloned();
+        let id = undo.unwrap().request_id.get().to_string();
+        server.write_all(format!("${}\r\n{id}\r\n", id.len()).as_bytes()).await.unwrap();
+        sleep(TICK).await;
+        assert!(connection.is_broken());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connection_waits_for_undo_until_ttl_has_passed() {
+    let ((connection, mut server), claim) = (connection(1 << 16), claim());
+    send(&connection, command(&claim, ACQUIRE));
+    claim.withdraw();
+    send(&connection, command(&claim, RELEASE));
+    connection.close(Retention::UntilExpiry);
+    sleep(2 * NODE_TIMEOUT).await;
+    server.write_all(b"+OK\r\n").await.unwrap();
+    sleep(TTL / 2).await;
+    assert!(!connection.is_broken());
+    sleep(TTL).await;
+    assert!(connection.is_broken());
 }
 
 #[tokio::test(start_paused = true)]
