@@ -210,7 +210,7 @@ mod system {
 }
 
 /// The fencing token that an attempt proposes to the nodes: the wall clock in microseconds since 1970, adjusted to be
-/// strictly increasing within this process.
+/// strictly increasing within this process. It stays ahead of a clock that is set back, so do not use it as the time.
 pub(crate) fn propose_token() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     #[cfg(test)]
@@ -223,8 +223,8 @@ pub(crate) fn propose_token() -> u64 {
 /// The wall-clock time of `started`, in microseconds, by which the nodes order waiters. Never 0.
 pub(crate) fn wall_micros_at(started: Instant) -> u64 {
     let elapsed = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-    // A proposal is the wall clock. Two requests may get the same time, and then merely share one turn.
-    propose_token().saturating_sub(elapsed).max(1)
+    // Two requests may get the same time, and then merely share one turn.
+    wall_micros().saturating_sub(elapsed).max(1)
 }
 
 /// Returns `wall` or `last + 1`, whichever is larger, and stores it in `last`.
@@ -238,6 +238,10 @@ pub(crate) fn next_proposal(last: &AtomicU64, wall: u64) -> u64 {
 /// The wall clock's reading in microseconds since 1970.
 #[expect(clippy::disallowed_methods, reason = "the one place that reads the wall clock")]
 pub(crate) fn wall_micros() -> u64 {
+    #[cfg(test)]
+    if let Some(micros) = crate::simulation::wall_micros() {
+        return micros;
+    }
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .ok()

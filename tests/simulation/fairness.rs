@@ -2,13 +2,14 @@
 
 use std::{ops::Range, slice::from_ref, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     client::{FOREVER, Worker},
     plan::{Plan, Role},
-    process::now,
+    process::{Process, WALL_MICROS, now},
 };
+use crate::rt::clock;
 
 /// How long a request waits before it requests the turn.
 const MIN_WAIT: Duration = Duration::from_millis(100);
@@ -60,4 +61,16 @@ impl Worker {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn age_of_waiter_follows_clock_that_was_set_back_but_tokens_do_not() {
+    const HOUR_MICROS: u64 = 3_600_000_000;
+    let process = Process::new("client".to_owned(), HOUR_MICROS);
+    let token = process.enter(clock::propose_token);
+    process.step_wall_clock(0);
+    let started = Instant::now();
+    sleep(MIN_WAIT).await;
+    assert_eq!(process.enter(|| clock::wall_micros_at(started)), WALL_MICROS);
+    assert!(process.enter(clock::propose_token) > token);
 }

@@ -46,7 +46,7 @@ use std::{ops::Range, time::Instant};
 pub(crate) use self::{
     cluster::SimClusterConnection,
     network::{IDLE_CHECK_AFTER, SimConnection},
-    process::{in_this_process, proposal, suspended},
+    process::{in_this_process, proposal, suspended, wall_micros},
     rng::Rng,
     server::Server,
 };

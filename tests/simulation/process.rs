@@ -117,8 +117,12 @@ impl Process {
     }
 
     fn proposal(&self) -> u64 {
+        clock::next_proposal(&self.last_proposal, self.wall_micros())
+    }
+
+    fn wall_micros(&self) -> u64 {
         let elapsed = u64::try_from((now() - self.start).as_micros()).unwrap_or(0);
-        clock::next_proposal(&self.last_proposal, self.wall_start.load(Ordering::Relaxed) + elapsed)
+        self.wall_start.load(Ordering::Relaxed) + elapsed
     }
 }
 
@@ -154,6 +158,11 @@ pub(crate) fn in_this_process<F: Future>(future: F) -> InProcess<F> {
 /// The next fencing token proposal, from the wall clock of the current process.
 pub(crate) fn proposal() -> Option<u64> {
     CURRENT.with_borrow(|current| current.as_ref().map(|process| process.proposal()))
+}
+
+/// The wall clock of the current process.
+pub(crate) fn wall_micros() -> Option<u64> {
+    CURRENT.with_borrow(|current| current.as_ref().map(|process| process.wall_micros()))
 }
 
 /// How long the simulated machines have been suspended.
