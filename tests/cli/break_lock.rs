@@ -158,6 +158,30 @@ async fn break_fails_if_server_that_is_down_decides_between_two_holders() {
 }
 
 #[tokio::test]
+async fn break_removes_different_marks_while_one_server_is_down() {
+    for options in [["--once", "--once"], ["--once", "--min-hold"], ["--min-hold", "--min-hold"]] {
+        let servers = Server::start_many(3);
+        for (marked, option) in [&servers[..1], &servers[1..]].into_iter().zip(options) {
+            run_on(marked, &["run", option, "1h", "k", "true"]).await.assert_code(0);
+        }
+        servers[2].kill();
+        let ended = run_on(&servers, &["break", "--yes", "--json", "k"]).await;
+        assert_eq!(ended.assert_code(0).json()[0]["outcome"], "cleared");
+        assert!(servers[..2].iter().all(|server| server.get("k").is_none()));
+    }
+}
+
+#[tokio::test]
+async fn break_fails_if_server_that_is_down_decides_between_mark_and_holder() {
+    let servers = Server::start_many(3);
+    run_on(&servers[..1], &["run", "--once", "1h", "k", "true"]).await.assert_code(0);
+    let _running = hold(&servers[1..], &["k"]).await;
+    servers[2].kill();
+    run_on(&servers, &["break", "--yes", "k"]).await.assert_code(69);
+    assert!(servers[..2].iter().all(|server| server.get("k").is_some()));
+}
+
+#[tokio::test]
 async fn break_removes_healed_lock_while_one_server_is_down() {
     for fences in [["7", "9"], ["7 a1h", "9 a1"]] {
         let servers = Server::start_many(3);

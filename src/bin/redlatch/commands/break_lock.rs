@@ -56,7 +56,12 @@ struct Request<'a> {
 
 impl Request<'_> {
     async fn break_for_anyone(&self, key: &str) -> Result<u8, Failure> {
-        let status = inspect(key, self.manager).await?;
+        let status = self.manager.inspect(key).await?;
+        let status = match with_possible_holder(key, status.clone()) {
+            // Marks have no holder to protect, so it does not matter which of them has a majority.
+            Err(_) if has_only_marks(&status) => status,
+            result => result?,
+        };
         let outcome = match self.break_whole_lock(key, &status).await? {
             // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or
             // kept for a minimum hold time) can still block an acquire.
@@ -152,10 +157,13 @@ impl Request<'_> {
     }
 }
 
-/// Reads the lock. A key that the failed nodes could complete to a majority counts as held, because it blocks an acquire
-/// as a held lock does. Fails if the other nodes then show different holders.
 async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure> {
-    let status = manager.inspect(key).await?;
+    with_possible_holder(key, manager.inspect(key).await?)
+}
+
+/// Counts a key as held if the failed nodes could complete it to a majority, because it blocks an acquire as a held lock
+/// does. Fails if the other nodes then show different holders.
+fn with_possible_holder(key: &str, status: LockStatus) -> Result<LockStatus, Failure> {
     let is_certain = status.is_held();
     let status = status.with_possible_holders();
     let is_holder = |owner| {
@@ -170,6 +178,13 @@ async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure
         )));
     }
     Ok(status)
+}
+
+fn has_only_marks(status: &LockStatus) -> bool {
+    status
+        .votes()
+        .iter()
+        .all(|vote| vote.is_done() || vote.is_kept() || vote.owner_token().is_none())
 }
 
 /// Rejects a name that `run --holder` rejects too, such as an empty one from an unset variable. The library checks the
