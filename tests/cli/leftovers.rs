@@ -53,13 +53,19 @@ async fn guide_example_waits_for_process_substitution_and_returns_its_exit_code(
 }
 
 #[tokio::test]
-async fn term_ends_wait_for_leftovers_and_job_is_not_done() {
+async fn signal_ends_wait_for_leftovers_and_job_is_reported_as_not_done() {
     let servers = [Server::start()];
-    let (mut running, workdir) = start(&servers, "", RUN_ONCE, "sleep 600 & echo $! > job").await;
-    running.wait_for_stderr(WAITING).await;
-    running.signal(Signal::TERM);
-    running.finish().await.assert_code(143).assert_stderr(ENDING);
-    assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
+    for (task, signal) in
+        [(RUN_ONCE, Signal::TERM), (RUN_ONCE, Signal::INT), (&["run"], Signal::TERM)]
+    {
+        let (mut running, workdir) = start(&servers, "", task, "sleep 600 & echo $! > job").await;
+        running.wait_for_stderr(WAITING).await;
+        running.signal(signal);
+        let ended = running.finish().await;
+        ended.assert_code(128 + signal.as_raw()).assert_stderr(ENDING);
+        assert_eq!(ended.err.contains("k is not marked as done"), task == RUN_ONCE, "{ended:?}");
+        assert_eq!((alive(&workdir, "job"), servers[0].get("k")), (0, None));
+    }
 }
 
 #[tokio::test]

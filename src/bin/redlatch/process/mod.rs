@@ -83,6 +83,8 @@ struct Supervisor<'a> {
     reporter: &'a Reporter,
     /// Whether the job was stopped by TTIN or TTOU, and has not been given the terminal yet.
     needs_terminal: bool,
+    /// Whether the main process has exited with 0.
+    exited_with_zero: bool,
     /// The last TERM or INT that redlatch received.
     interrupted_by: Option<Signal>,
     /// Whether a signal was forwarded to the job. TTIN and TTOU do not count, because the terminal sends them too.
@@ -95,8 +97,9 @@ struct Supervisor<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     /// The main process exited or was killed by a signal. `code` is its exit code, or that for the signal which ended the
-    /// wait for leftover processes. `all_exited` is `false` if one of those survived KILL.
-    Exited { code: u8, all_exited: bool, interrupted_by: Option<Signal> },
+    /// wait for leftover processes. `all_exited` is `false` if one of those survived KILL. `exited_with_zero` refers to the
+    /// main process in either case.
+    Exited { code: u8, exited_with_zero: bool, all_exited: bool, interrupted_by: Option<Signal> },
     /// The job was terminated because the lock was lost or about to expire.
     Lost { interrupted_by: Option<Signal> },
     /// The lock was lost or about to expire, and a process of the job survived KILL.
@@ -133,6 +136,7 @@ impl Job<'_> {
             reporter,
             needs_terminal,
             interrupted_by,
+            exited_with_zero: false,
             was_signalled: false,
             may_have_suspended: false,
         };
@@ -225,6 +229,7 @@ impl Supervisor<'_> {
 
     /// Handles an exit of the main process. The rest of its group gets time to finish, or at least to detach.
     async fn on_exit(&mut self, code: u8, signals: &mut Signals) -> Outcome {
+        self.exited_with_zero = code == 0;
         // From now on, Ctrl-C reaches redlatch.
         self.terminal.take_back();
         let detach_deadline = self.before_expiry(DETACH_TIME);
@@ -233,6 +238,7 @@ impl Supervisor<'_> {
             && self.waits_for_leftovers
             && let Some(signal) = self.wait_for_leftovers(signals).await
         {
+            self.interrupted_by = Some(signal);
             return self.end_leftovers(exit::record_signal(signal), Scope::Descendants).await;
         }
         let scope = self.scope_after_exit(code);
@@ -273,7 +279,8 @@ impl Supervisor<'_> {
         if scope == Scope::Descendants {
             self.terminal.restore();
         }
-        Outcome::Exited { code, all_exited, interrupted_by: self.interrupted_by }
+        let Self { exited_with_zero, interrupted_by, .. } = *self;
+        Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }
     }
 
     /// Terminates the job because the lock is lost or expiring. Returns whether all its processes have ended.

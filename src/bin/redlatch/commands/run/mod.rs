@@ -93,8 +93,8 @@ async fn run_under_lock(
     reporter: &Reporter,
 ) -> u8 {
     match job.run(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, all_exited, interrupted_by }) => {
-            let mut done_ttl = run.once.filter(|_| code == 0);
+        Ok(Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }) => {
+            let mut done_ttl = run.once.filter(|_| exited_with_zero);
             // After TERM or INT, exit code 0 means a clean shutdown, not finished work.
             if let (Some(_), Some(signal)) = (done_ttl, interrupted_by) {
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
