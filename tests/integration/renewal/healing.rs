@@ -1,7 +1,7 @@
 //! Healing: a lock on a quorum is restored on the nodes that lack it, so that it survives the failure of any minority.
 
 use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
-use tokio::time::sleep;
+use tokio::{runtime::Builder, time::sleep};
 
 use crate::support::{Fixture, LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, secs};
 
@@ -349,4 +349,25 @@ async fn healing_of_many_locks_uses_bounded_number_of_tasks_in_memory() {
     for key in keys() {
         assert!(healed_node.inspect(&key).await.unwrap().is_held(), "{key}");
     }
+}
+
+#[test]
+fn renewed_lock_is_healed_while_other_healing_tasks_are_on_idle_runtime_in_memory() {
+    let runtime = || Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let (main, idle, nodes) = (runtime(), runtime(), Nodes::new(3));
+    let manager = LockManager::quorum(nodes.nodes.clone()).ttl(secs(30)).build().unwrap();
+    let _renewed = main.block_on(manager.lock("k").auto_renew().acquire()).unwrap();
+    // One node refuses these locks, so each of them needs healing.
+    let keys = || (0..300).map(|number| format!("other{number}"));
+    let _rival = main.block_on(nodes.single(0).lock_all(keys()).acquire()).unwrap();
+    let _others = idle.block_on(manager.lock_all(keys()).acquire()).unwrap();
+    let stuck_tasks = idle.metrics().num_alive_tasks();
+    assert!((256..300).contains(&stuck_tasks), "{stuck_tasks} tasks");
+
+    nodes.faults[0].lose("k");
+    main.block_on(async {
+        // The first renewal is due within 10 s.
+        sleep(secs(11)).await;
+        assert!(nodes.has_key(0).await);
+    });
 }
