@@ -63,6 +63,20 @@ async fn release_on_bare_majority_with_failed_node_leaves_nothing_for_close() {
     assert_eq!(with_timeout(manager.close()).await, 0);
 }
 
+/// On a slow machine, the test above may release during a heal, so that the third node confirms the release too.
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn release_on_bare_majority_with_failed_node_leaves_nothing_for_close_in_memory() {
+    let (nodes, faults): (Vec<_>, Vec<_>) =
+        (0..3).map(|_| redlatch::Node::in_memory_with_faults()).unzip();
+    let _rival = LockManager::single(nodes[0].clone()).build().unwrap().lock("k").await.unwrap();
+    let manager = LockManager::quorum(nodes).build().unwrap();
+    let guard = manager.lock("k").await.unwrap();
+    faults[1].down();
+    guard.release().await.unwrap();
+    assert_eq!(manager.close().await, 0);
+}
+
 #[tokio::test]
 async fn release_fails_if_only_minority_keeps_key_for_min_hold() {
     let fixture = Fixture::with_servers(3);
