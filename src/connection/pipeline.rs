@@ -53,7 +53,8 @@ pub(super) struct Pipeline {
     pub(super) failure_count: u32,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant.
+    /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant. Other
+    /// releases do not keep the connection open, because their retries would use up `MAX_RETIRED_CONNECTIONS`.
     pub(super) has_timed_out_grant: bool,
     /// Anything but `UntilAnswered` means that no new requests will come. This can happen in any status.
     pub(super) retention: Retention,
@@ -67,8 +68,8 @@ pub(super) struct Pipeline {
 /// closed socket, one segment first. The server would grant the acquire in that segment, and its reply would draw a RST,
 /// which discards the undo.
 ///
-/// The reply to the acquire is no reason either. With TLS, Redis reads one record at a time, so a RST also discards the
-/// undos that it has received but not read yet.
+/// After a late reply to the acquire, it stays open until the undo is answered too. With TLS, Redis reads one record at a
+/// time, so a RST also discards the undos that it has received but not read yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     UntilAnswered,

@@ -165,7 +165,7 @@ async fn break_removes_different_marks_while_one_server_is_down() {
             run_on(marked, &["run", option, "1h", "k", "true"]).await.assert_code(0);
         }
         servers[2].kill();
-        let ended = run_on(&servers, &["break", "--yes", "--json", "k"]).await;
+        let ended = run_on(&servers, &["break", "--json", "k"]).await;
         assert_eq!(ended.assert_code(0).json()[0]["outcome"], "cleared");
         assert!(servers[..2].iter().all(|server| server.get("k").is_none()));
     }

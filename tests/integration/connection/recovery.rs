@@ -63,7 +63,7 @@ async fn release_on_bare_majority_with_failed_node_leaves_nothing_for_close() {
     assert_eq!(with_timeout(manager.close()).await, 0);
 }
 
-/// On a slow machine, the test above may release during a heal, so that the third node confirms the release too.
+/// The paused clock rules out a heal in flight, with which the refusing node would confirm the release too.
 #[cfg(feature = "test-util")]
 #[tokio::test(start_paused = true)]
 async fn release_on_bare_majority_with_failed_node_leaves_nothing_for_close_in_memory() {

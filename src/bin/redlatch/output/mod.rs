@@ -101,7 +101,7 @@ fn is_stdout_closed() -> bool {
         return true;
     }
     let stdout = stdout();
-    // macOS reports no HUP unless some event is requested.
+    // macOS may report no HUP unless some event is requested.
     let mut fds = [PollFd::new(&stdout, PollFlags::OUT)];
     let polled: Result<usize, Errno> = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     polled.is_ok() && fds[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
