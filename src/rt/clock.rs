@@ -1,5 +1,5 @@
 //! The crate's clocks: monotonic time that includes system suspend, and the wall clock, which is used to propose
-//! fencing tokens and to check the servers' clocks.
+//! fencing tokens, to order waiters and to check the servers' clocks.
 
 use std::{
     ops::{Add, Sub},
