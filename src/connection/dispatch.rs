@@ -236,6 +236,12 @@ impl Connection {
                 self.deliver(request, &mut replies, deferred);
             }
             Err(mut failure) => {
+                if !self.connection_id.is_single_server
+                    && request.granting_claim().is_some()
+                    && matches!(&failure, Failure::Redis(error) if error.is_timeout())
+                {
+                    pipeline.grant_abandoned_at = Some(now);
+                }
                 if failure.breaks_connection() {
                     if self.connection_id.is_single_server {
                         failure = failure.into_disconnect();

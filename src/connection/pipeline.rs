@@ -24,7 +24,8 @@ use super::{
 use crate::{
     claim::{Claim, ClaimState},
     protocol::error::Failure,
-    rt::clock,
+    rt::clock::{self, LeaseInstant},
+    transport::TCP_USER_TIMEOUT,
 };
 
 /// Writes are batched once about this many requests are in flight, because saving system calls is then worth a short
@@ -56,6 +57,8 @@ pub(super) struct Pipeline {
     /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant. Other
     /// releases do not keep the connection open, because their retries would use up `MAX_RETIRED_CONNECTIONS`.
     pub(super) has_timed_out_grant: bool,
+    /// When the cluster client of redis-rs last gave up an acquire or heal with a timeout; see [`Retention`].
+    pub(super) grant_abandoned_at: Option<LeaseInstant>,
     /// Anything but `UntilAnswered` means that no new requests will come. This can happen in any status.
     pub(super) retention: Retention,
     /// `None` if the driver has already been woken, or has not been polled yet.
@@ -72,6 +75,8 @@ pub(super) struct Pipeline {
 /// time, so a RST also discards the undos that it has received but not read yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
+    /// A timeout of the cluster client is not an answer, although it removes the request from the queue. No reply can be
+    /// seen after it, so the connection stays open for [`TCP_USER_TIMEOUT`], by when the kernel has stopped retransmitting.
     UntilAnswered,
     /// Until the claim's TTL has passed, because the manager was dropped and its tasks must end.
     UntilExpiry,
@@ -108,6 +113,7 @@ impl Pipeline {
             failure_count: failure_count.saturating_add(1),
             needs_undo: None,
             has_timed_out_grant: false,
+            grant_abandoned_at: None,
             retention: Retention::UntilAnswered,
             driver_waker: None,
         }
@@ -232,7 +238,17 @@ impl Pipeline {
         };
         let releases = self.queue.requests().filter_map(OutgoingRequest::as_release);
         let undone_claims = releases.filter(|_| self.has_timed_out_grant).map(|undo| &*undo.claim);
-        !has_waiters && !self.granting_claims().chain(undone_claims).any(is_retained)
+        !has_waiters
+            && !self.awaits_retransmission(now)
+            && !self.granting_claims().chain(undone_claims).any(is_retained)
+    }
+
+    /// Whether the connection must stay open for an acquire or heal that the cluster client has given up.
+    pub(super) fn awaits_retransmission(&self, now: LeaseInstant) -> bool {
+        self.retention == Retention::UntilAnswered
+            && self
+                .grant_abandoned_at
+                .is_some_and(|abandoned_at| now < abandoned_at + TCP_USER_TIMEOUT)
     }
 
     /// Makes the close of a native socket discard its unacknowledged data if an acquire or heal is unanswered, so that the

@@ -189,7 +189,7 @@ impl Connection {
         self.context.run_deferred(&mut deferred);
     }
 
-    /// Times out overdue requests. Returns when to check again, or `None` if nothing is in flight.
+    /// Times out overdue requests. Returns when to check again, or `None` if no timer is needed.
     pub(super) fn time_out_requests(
         &self,
         pipeline: &mut Pipeline,
@@ -230,6 +230,8 @@ impl Connection {
                 deferred.node_down = Some((DownReason::Unreachable, failure));
             }
         }
+        // Nothing else would wake the driver when the retention ends.
         next_check_at
+            .or_else(|| pipeline.awaits_retransmission(now).then(|| now + context.node_timeout))
     }
 }

@@ -44,10 +44,10 @@ use tokio::{sync::Semaphore, time::Instant};
 
 #[cfg(feature = "cluster")]
 use self::cluster::Cluster;
-pub(crate) use self::handshake::SetResetOnClose;
 #[cfg(feature = "sentinel")]
 use self::sentinel::Sentinel;
 use self::{auth::AuthConfig, diagnose::ConnectDiagnoser, redis_rs::RawConnection, url::Target};
+pub(crate) use self::{handshake::SetResetOnClose, standalone::TCP_USER_TIMEOUT};
 #[cfg(test)]
 use crate::simulation::{Server, SimClusterConnection};
 use crate::{

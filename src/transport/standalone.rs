@@ -37,9 +37,9 @@ pub(super) const QUEUE_SIZE: usize = 1 << 20;
 
 /// Idle time before the first TCP keepalive probe. The interval between further probes is a third of this time.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-/// How long sent data may remain unacknowledged before the kernel closes the connection.
-#[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long sent data may remain unacknowledged before the kernel closes the connection. Systems without this socket
+/// option may retransmit for longer.
+pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Opens a connection for lock commands, and diagnoses the cause if that fails. `timeout` only determines how much time
 /// the diagnosis gets; the caller must enforce a timeout on the connect itself.

@@ -7,17 +7,28 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnecti
 
 use super::*;
 use crate::{
-    connection::redis_rs_driver::RedisRsDriver, rt, transport::redis_rs::RedisRsConnection,
+    connection::redis_rs_driver::RedisRsDriver,
+    rt,
+    transport::{TCP_USER_TIMEOUT, redis_rs::RedisRsConnection},
 };
+
+/// When the cluster client gives up a call: after seven tries of two node timeouts each.
+const CLUSTER_CALL_TIMEOUT: Duration = NODE_TIMEOUT.saturating_mul(14);
 
 /// Returns a connection limited to two calls in flight, the server's end of it, and a handle to abort its driver.
 pub(super) async fn redis_rs_connection() -> (Arc<Connection>, DuplexStream, AbortHandle) {
+    with_driver(driverless(SINGLE_SERVER), None).await
+}
+
+async fn with_driver(
+    connection: Arc<Connection>,
+    response_timeout: Option<Duration>,
+) -> (Arc<Connection>, DuplexStream, AbortHandle) {
     let (client, server) = duplex(1 << 10);
     let info = RedisConnectionInfo::default().set_skip_set_lib_name();
-    let config = AsyncConnectionConfig::new().set_response_timeout(None);
+    let config = AsyncConnectionConfig::new().set_response_timeout(response_timeout);
     let (multiplexed, task) =
         MultiplexedConnection::new_with_config(&info, client, config).await.unwrap();
-    let connection = driverless(SINGLE_SERVER);
     let driver = RedisRsDriver::new(
         Weak::new(),
         connection.clone(),
@@ -70,6 +81,38 @@ async fn dropped_driver_fails_pending_requests() {
     let call = get(&connection, &[1]);
     abort_handle.abort();
     assert!(matches!(timeout(TICK, call).await, Ok(Err(Failure::Disconnected(_)))));
+}
+
+/// Returns a retired cluster connection on which redis-rs has just timed out an acquire, and the server's end of it.
+async fn after_redis_rs_timeout() -> (Arc<Connection>, DuplexStream) {
+    let (connection, server, _) =
+        with_driver(driverless(CLUSTER), Some(CLUSTER_CALL_TIMEOUT)).await;
+    send(&connection, command(&claim(), ACQUIRE));
+    connection.mark_replaced();
+    sleep(CLUSTER_CALL_TIMEOUT + NODE_TIMEOUT).await;
+    assert_eq!(lock(&connection.pipeline).queue.in_flight_count(), 0);
+    (connection, server)
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_connection_stays_open_while_kernel_may_retransmit_acquire() {
+    let (connection, mut server) = after_redis_rs_timeout().await;
+    sleep(TCP_USER_TIMEOUT.saturating_sub(2 * NODE_TIMEOUT)).await;
+    assert!(!connection.is_broken());
+    sleep(3 * NODE_TIMEOUT).await;
+    assert!(connection.is_broken());
+    timeout(TICK, server.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connection_does_not_wait_for_retransmission() {
+    for retention in [Retention::UntilExpiry, Retention::None] {
+        let (connection, _server) = after_redis_rs_timeout().await;
+        assert!(!connection.is_broken());
+        connection.close(retention);
+        sleep(TICK).await;
+        assert!(connection.is_broken());
+    }
 }
 
 #[cfg(feature = "cluster")]
