@@ -237,10 +237,10 @@ impl Connection {
             }
             Err(mut failure) => {
                 if !self.connection_id.is_single_server
-                    && request.granting_claim().is_some()
+                    && pipeline.claim_to_retain(&request).is_some()
                     && matches!(&failure, Failure::Redis(error) if error.is_timeout())
                 {
-                    pipeline.grant_abandoned_at = Some(now);
+                    pipeline.cluster_timeout_at = Some(now);
                 }
                 if failure.breaks_connection() {
                     if self.connection_id.is_single_server {

@@ -57,8 +57,8 @@ pub(super) struct Pipeline {
     /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant. Other
     /// releases do not keep the connection open, because their retries would use up `MAX_RETIRED_CONNECTIONS`.
     pub(super) has_timed_out_grant: bool,
-    /// When the cluster client of redis-rs last gave up an acquire or heal with a timeout; see [`Retention`].
-    pub(super) grant_abandoned_at: Option<LeaseInstant>,
+    /// When the cluster client of redis-rs last timed out an acquire, heal or undo; see [`Retention`].
+    pub(super) cluster_timeout_at: Option<LeaseInstant>,
     /// Anything but `UntilAnswered` means that no new requests will come. This can happen in any status.
     pub(super) retention: Retention,
     /// `None` if the driver has already been woken, or has not been polled yet.
@@ -76,9 +76,10 @@ pub(super) struct Pipeline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     /// A timeout of the cluster client is not an answer, although it removes the request from the queue. No reply can be
-    /// seen after it, so the connection stays open for [`TCP_USER_TIMEOUT`], by when the kernel has stopped retransmitting.
+    /// seen after it, so the connection stays open for [`TCP_USER_TIMEOUT`], the limit for retransmissions.
     UntilAnswered,
-    /// Until the claim's TTL has passed, because the manager was dropped and its tasks must end.
+    /// Until the claim's TTL has passed, because the manager was dropped and its tasks must end. A timeout of the cluster
+    /// client ends it earlier.
     UntilExpiry,
     None,
 }
@@ -113,7 +114,7 @@ impl Pipeline {
             failure_count: failure_count.saturating_add(1),
             needs_undo: None,
             has_timed_out_grant: false,
-            grant_abandoned_at: None,
+            cluster_timeout_at: None,
             retention: Retention::UntilAnswered,
             driver_waker: None,
         }
@@ -236,19 +237,20 @@ impl Pipeline {
             Retention::UntilExpiry => now < claim.read(ClaimState::max_expiry),
             Retention::None => false,
         };
-        let releases = self.queue.requests().filter_map(OutgoingRequest::as_release);
-        let undone_claims = releases.filter(|_| self.has_timed_out_grant).map(|undo| &*undo.claim);
-        !has_waiters
-            && !self.awaits_retransmission(now)
-            && !self.granting_claims().chain(undone_claims).any(is_retained)
+        let mut claims = self.queue.requests().filter_map(|request| self.claim_to_retain(request));
+        !has_waiters && !self.awaits_retransmission(now) && !claims.any(is_retained)
     }
 
-    /// Whether the connection must stay open for an acquire or heal that the cluster client has given up.
+    /// Returns the claim of `request` if [`Retention`] applies to it: it is an acquire or heal, or may undo a late one.
+    pub(super) fn claim_to_retain<'a>(&self, request: &'a OutgoingRequest) -> Option<&'a Claim> {
+        let undo = request.as_release().filter(|_| self.has_timed_out_grant);
+        request.granting_claim().or_else(|| undo.map(|undo| &*undo.claim))
+    }
+
+    /// Whether the connection must stay open for a request that the cluster client has timed out.
     pub(super) fn awaits_retransmission(&self, now: LeaseInstant) -> bool {
         self.retention == Retention::UntilAnswered
-            && self
-                .grant_abandoned_at
-                .is_some_and(|abandoned_at| now < abandoned_at + TCP_USER_TIMEOUT)
+            && self.cluster_timeout_at.is_some_and(|timeout_at| now < timeout_at + TCP_USER_TIMEOUT)
     }
 
     /// Makes the close of a native socket discard its unacknowledged data if an acquire or heal is unanswered, so that the

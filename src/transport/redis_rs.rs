@@ -12,8 +12,9 @@
 //! - A cluster client sends a command up to 7 times (a pool's: 17), on its own schedule. So the acquire script accepts its
 //!   own grant, and the release script recognises its own deletion by the `x` in the fence, or by a space for a random
 //!   owner token.
-//! - A cluster client from a URL fails a call with a timeout after 7 tries of two node timeouts each. It keeps the socket,
-//!   whose kernel may still deliver the command, so the crate keeps the connection (`Retention` in `connection/pipeline.rs`).
+//! - A cluster client from a URL fails a call with a timeout after 7 tries of two node timeouts each. It keeps the socket
+//!   unless it refreshes its slots, and the kernel may still deliver the command. So the crate keeps the connection open
+//!   (`Retention` in `connection/pipeline.rs`).
 //! - A cluster client does not refresh its slots after `CLUSTERDOWN`. The crate replaces the connection.
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited

@@ -83,20 +83,21 @@ async fn dropped_driver_fails_pending_requests() {
     assert!(matches!(timeout(TICK, call).await, Ok(Err(Failure::Disconnected(_)))));
 }
 
-/// Returns a retired cluster connection on which redis-rs has just timed out an acquire, and the server's end of it.
-async fn after_redis_rs_timeout() -> (Arc<Connection>, DuplexStream) {
+/// Returns a retired cluster connection on which redis-rs has just timed out `request`, and the server's end of it.
+async fn after_redis_rs_timeout(request: Command) -> (Arc<Connection>, DuplexStream) {
     let (connection, server, _) =
         with_driver(driverless(CLUSTER), Some(CLUSTER_CALL_TIMEOUT)).await;
-    send(&connection, command(&claim(), ACQUIRE));
+    send(&connection, command(&claim(), request));
+    sleep(CLUSTER_CALL_TIMEOUT + TICK).await;
     connection.mark_replaced();
-    sleep(CLUSTER_CALL_TIMEOUT + NODE_TIMEOUT).await;
+    sleep(NODE_TIMEOUT + TICK).await;
     assert_eq!(lock(&connection.pipeline).queue.in_flight_count(), 0);
     (connection, server)
 }
 
 #[tokio::test(start_paused = true)]
 async fn retired_connection_stays_open_while_kernel_may_retransmit_acquire() {
-    let (connection, mut server) = after_redis_rs_timeout().await;
+    let (connection, mut server) = after_redis_rs_timeout(ACQUIRE).await;
     sleep(TCP_USER_TIMEOUT.saturating_sub(2 * NODE_TIMEOUT)).await;
     assert!(!connection.is_broken());
     sleep(3 * NODE_TIMEOUT).await;
@@ -107,12 +108,35 @@ async fn retired_connection_stays_open_while_kernel_may_retransmit_acquire() {
 #[tokio::test(start_paused = true)]
 async fn closed_connection_does_not_wait_for_retransmission() {
     for retention in [Retention::UntilExpiry, Retention::None] {
-        let (connection, _server) = after_redis_rs_timeout().await;
+        let (connection, _server) = after_redis_rs_timeout(ACQUIRE).await;
         assert!(!connection.is_broken());
         connection.close(retention);
         sleep(TICK).await;
         assert!(connection.is_broken());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_connection_stays_open_while_kernel_may_retransmit_undo() {
+    let (connection, mut server, _) =
+        with_driver(driverless(CLUSTER), Some(CLUSTER_CALL_TIMEOUT)).await;
+    let claim = claim();
+    send(&connection, command(&claim, ACQUIRE));
+    sleep(2 * NODE_TIMEOUT).await;
+    claim.withdraw();
+    send(&connection, command(&claim, RELEASE));
+    connection.mark_replaced();
+    server.write_all(b"+OK\r\n").await.unwrap();
+    sleep(TCP_USER_TIMEOUT).await;
+    assert!(!connection.is_broken());
+    sleep(2 * CLUSTER_CALL_TIMEOUT).await;
+    assert!(connection.is_broken());
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_connection_does_not_wait_for_retransmission_of_release_alone() {
+    let (connection, _server) = after_redis_rs_timeout(RELEASE).await;
+    assert!(connection.is_broken());
 }
 
 #[cfg(feature = "cluster")]
