@@ -3,6 +3,7 @@
 mod attempt_ids;
 mod chosen_owner;
 mod forget_and_close;
+mod guard_table;
 mod holder_names;
 mod release_by_owner;
 mod renew_by_key;

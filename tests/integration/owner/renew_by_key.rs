@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlatch::{FencingToken, LockManager, LockTicket, OwnerToken};
 
-use crate::support::{Fixture, eventually, on_servers, secs};
+use crate::support::{Fixture, LONG_TTL, eventually, on_servers, secs};
 
 on_servers!(
     renewal_extends_lock_and_keeps_its_tokens,
@@ -15,12 +15,16 @@ on_servers!(
     renewal_does_not_affect_existing_guard,
 );
 
-/// Far below the TTL that the recipe sets.
+/// Far below the TTL of the renewals.
 const SHORT_TTL: Duration = Duration::from_secs(100);
 
-/// Returns `false` if `owner` does not hold the lock.
-async fn renew(manager: &LockManager, key: &str, owner: &OwnerToken) -> redlatch::Result<bool> {
-    let ttl = Duration::from_secs(600); // unlike PEXPIRE, a renewal never shortens the lock
+/// Returns `false` if `owner` does not hold the lock. Unlike PEXPIRE, it never shortens the lock.
+async fn renew(
+    manager: &LockManager,
+    key: &str,
+    owner: &OwnerToken,
+    ttl: Duration,
+) -> redlatch::Result<bool> {
     let token = manager.inspect(key).await?.fencing_token().unwrap_or(FencingToken::NONE);
     let ticket = LockTicket::new(key, owner.clone(), token, ttl);
     match manager.adopt(ticket).await {
@@ -48,7 +52,7 @@ async fn renewal_extends_lock_and_keeps_its_tokens(fixture: Fixture) {
         let lock = request.ttl(SHORT_TTL).await.unwrap().into_ticket();
         let (key, owner) = (lock.key(), lock.owner_token());
         fixture.wait_until_set(key).await;
-        assert!(renew(&manager, key, owner).await.unwrap());
+        assert!(renew(&manager, key, owner, LONG_TTL).await.unwrap());
         assert_renews(&fixture, key, owner).await;
         assert_eq!(manager.inspect(key).await.unwrap().fencing_token(), Some(lock.fencing_token()));
     }
@@ -76,13 +80,13 @@ async fn renewal_extends_unfenced_and_foreign_locks(fixture: Fixture) {
 
 async fn renewal_does_not_recreate_lock_that_is_gone(fixture: Fixture) {
     let manager = fixture.manager();
-    assert!(!renew(&manager, "k", &instance(7)).await.unwrap());
+    assert!(!renew(&manager, "k", &instance(7), LONG_TTL).await.unwrap());
     for request in [manager.lock("random"), manager.lock("chosen").owner(instance(7))] {
         let lock = request.await.unwrap().into_ticket();
         let (key, owner) = (lock.key(), lock.owner_token());
         fixture.wait_until_set(key).await;
         fixture.delete(key, owner).await;
-        assert!(!renew(&manager, key, owner).await.unwrap());
+        assert!(!renew(&manager, key, owner, LONG_TTL).await.unwrap());
     }
     manager.close().await;
     assert_eq!(fixture.lock_keys(), [""; 0]);
@@ -93,7 +97,7 @@ async fn renewal_leaves_lock_of_other_owner_unchanged(fixture: Fixture) {
     let guard = manager.lock("k").owner(instance(8)).ttl(SHORT_TTL).await.unwrap();
     fixture.wait_until_set("k").await;
     for owner in [instance(7), OwnerToken::random()] {
-        assert!(!renew(&manager, "k", &owner).await.unwrap());
+        assert!(!renew(&manager, "k", &owner, LONG_TTL).await.unwrap());
     }
     assert!(guard.is_valid());
     guard.forget();
@@ -106,7 +110,7 @@ async fn renewal_leaves_shared_lock_unchanged(fixture: Fixture) {
     let manager = fixture.manager();
     let reader = manager.lock("k").shared().ttl(SHORT_TTL).await.unwrap();
     fixture.wait_until_set("k").await;
-    assert!(!renew(&manager, "k", reader.owner_token()).await.unwrap());
+    assert!(!renew(&manager, "k", reader.owner_token(), LONG_TTL).await.unwrap());
     assert_not_extended(&fixture, "k");
 }
 
@@ -114,7 +118,7 @@ async fn renewal_does_not_affect_existing_guard(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(SHORT_TTL).await.unwrap();
     fixture.wait_until_set("k").await;
-    assert!(renew(&manager, "k", guard.owner_token()).await.unwrap());
+    assert!(renew(&manager, "k", guard.owner_token(), LONG_TTL).await.unwrap());
     assert!(guard.is_valid());
     drop(guard);
     fixture.wait_until_deleted("k").await;
@@ -127,9 +131,9 @@ async fn renewal_with_node_down_needs_lock_on_both_other_nodes() {
     manager.lock("k").owner(owner.clone()).await.unwrap().forget();
     fixture.wait_until_set("k").await;
     fixture.servers()[2].kill();
-    assert!(renew(&manager, "k", &owner).await.unwrap());
+    assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap());
     fixture.servers()[1].del("k");
-    assert!(renew(&manager, "k", &owner).await.unwrap_err().is_unavailable());
+    assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap_err().is_unavailable());
 }
 
 /// Renews with a new manager, and closes it so that any release would have been sent.
@@ -138,7 +142,7 @@ async fn assert_renews(fixture: &Fixture, key: &str, owner: &OwnerToken) {
     for server in fixture.servers() {
         server.command(&["PEXPIRE", key, "100000"]);
     }
-    assert!(renew(&manager, key, owner).await.unwrap(), "{key}");
+    assert!(renew(&manager, key, owner, LONG_TTL).await.unwrap(), "{key}");
     manager.close().await;
     let servers = fixture.servers();
     eventually("a majority has extended the key", async || {
