@@ -31,28 +31,6 @@ async fn process_substitution_finishes_under_renewed_lock_despite_hup() {
 }
 
 #[tokio::test]
-async fn guide_example_waits_for_process_substitution_and_returns_its_exit_code() {
-    let guide = include_str!("../../docs/cli.md");
-    let (_, section) = guide.split_once("### Which processes are stopped").unwrap();
-    let (_, rest) = section.split_once("```bash\n").unwrap();
-    let (example, _) = rest.split_once("```").unwrap();
-    let servers = [Server::start()];
-    for code in [0, 7] {
-        // The upload takes longer than redlatch would wait for it.
-        let script = format!(
-            "dump() {{ echo data; }}
-             upload() {{ cat > job; sleep 0.5; mv job uploaded; return {code}; }}
-             {example}"
-        );
-        let workdir = WorkDir::new();
-        let args = ["run", "--grace", "100ms", "k", "bash", "-c", &script];
-        let mut command = redlatch(&servers, &args);
-        Running::start(workdir.apply_to(&mut command)).finish().await.assert_code(code);
-        assert_eq!([workdir.read("uploaded"), workdir.read("copy")], ["data\n"; 2]);
-    }
-}
-
-#[tokio::test]
 async fn signal_ends_wait_for_leftovers_and_job_is_reported_as_not_done() {
     let servers = [Server::start()];
     for (task, signal) in

@@ -245,3 +245,28 @@ async fn skip_for_nearly_expired_mark_warns_even_with_quiet() {
     let skipped = run_with("--json").await;
     skipped.assert_stderr(r#"{"event":"done""#).assert_stderr(r#"{"event":"warning""#);
 }
+
+#[tokio::test]
+async fn upload_recipe_is_marked_done_only_if_dump_and_upload_succeed() {
+    let guide = include_str!("../../docs/cli.md");
+    let (_, section) = guide.split_once("### Which processes are stopped").unwrap();
+    let (_, rest) = section.split_once("```bash\n").unwrap();
+    let (recipe, _) = rest.split_once("```").unwrap();
+    let servers = [Server::start()];
+    for (dump_code, upload_code, code) in [(3, 0, 3), (0, 7, 7), (0, 0, 0)] {
+        // The upload takes longer than redlatch would wait for it.
+        let script = format!(
+            "dump() {{ echo data; return {dump_code}; }}
+             upload() {{ cat > part; sleep 0.5; mv part uploaded; return {upload_code}; }}
+             {recipe}"
+        );
+        let workdir = WorkDir::new();
+        let args = ["run", "--once", "1h", "--grace", "100ms", "k", "bash", "-c", &script];
+        let mut command = redlatch(&servers, &args);
+        Running::start(workdir.apply_to(&mut command)).finish().await.assert_code(code);
+        assert_eq!(servers[0].get("k").is_some(), code == 0, "the done mark");
+        if dump_code == 0 {
+            assert_eq!([workdir.read("uploaded"), workdir.read("copy")], ["data\n"; 2]);
+        }
+    }
+}
