@@ -252,14 +252,21 @@ impl LockRequest {
     ///
     /// Guards with the same owner token share one lock, and have the same fencing token. Within one manager:
     ///
-    /// - Dropping a guard does not release the lock while a newer guard of it is valid. So
-    ///   `guard = request.acquire_or_extend().await?` takes or renews the lock. The older guard's renewal and `min_hold` end
-    ///   with that guard.
+    /// - Dropping a guard does not release the lock while a newer guard of it is valid. The older guard's renewal and
+    ///   `min_hold` end with that guard.
     /// - Any other drop, and any release or `complete`, ends the lock for all guards. The others are lost
     ///   ([`Taken`](crate::LossReason::Taken)) before the release is sent.
     ///
     /// **A guard in another manager or process** detects that end only at its next extend or renewal, and is valid until
     /// then, even if another owner has the lock. Share an owner token between managers only if that is acceptable.
+    ///
+    /// **To keep a lock, keep its guard,** and use [`extend`](LockGuard::extend) or [`auto_renew`](Self::auto_renew), or hold
+    /// an [election](crate::LockManager::election). Renewing with `guard = request.acquire_or_extend().await?` has two
+    /// conditions:
+    ///
+    /// - One call and its assignment at a time. Otherwise the older guard can be stored last, which ends the lock.
+    /// - A single node. On a quorum with rivals, the call can report the owner's own lock as held, as during a rolling
+    ///   upgrade.
     ///
     /// # Cancel safety
     ///
@@ -278,10 +285,11 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let (manager, worker) = (LockManager::in_memory(), OwnerToken::new("worker-7")?);
     /// let request = manager.lock("shard:3").owner(worker);
-    /// let mut guard = request.clone().acquire_or_extend().await?;
-    /// let fencing_token = guard.fencing_token();
-    /// guard = request.acquire_or_extend().await?;
-    /// assert!(guard.is_valid() && guard.fencing_token() == fencing_token);
+    /// let first = request.clone().acquire_or_extend().await?;
+    /// let second = request.acquire_or_extend().await?;
+    /// assert_eq!(first.fencing_token(), second.fencing_token());
+    /// drop(first);
+    /// assert!(second.is_valid());
     /// # Ok(()) }
     /// ```
     pub fn acquire_or_extend(self) -> impl Future<Output = Result<LockGuard>> + Send {
@@ -293,6 +301,9 @@ impl LockRequest {
     /// `work` must be an async closure, such as `async |guard| { .. }` or `async |_| { .. }`. The form
     /// `|guard| async { .. }` cannot borrow the guard. If `work` returns a `Result`, write `.await??` to propagate both
     /// errors. If it uses `?`, name its error type, for example by ending it with `Ok::<_, AppError>(value)`.
+    ///
+    /// **Await the work inside the closure:** `async |_| work().await`. A future that the closure returns runs without the
+    /// lock, even if the compiler suggests a second `.await` after `run`.
     ///
     /// This method waits for the lock as [`acquire`](Self::acquire) does. To skip the work if the lock is held, call
     /// `.wait_timeout(Duration::ZERO).run(..)`, and check the error with [`is_contended`](Error::is_contended).

@@ -43,7 +43,9 @@ struct App {
 impl App {
     fn new(manager: LockManager) -> rusqlite::Result<Self> {
         let db = Connection::open_in_memory()?;
-        db.execute("CREATE TABLE reports (id BIGINT PRIMARY KEY, token BIGINT, body TEXT)", [])?;
+        let create = "CREATE TABLE reports
+            (id BIGINT PRIMARY KEY, token BIGINT NOT NULL DEFAULT 0, body TEXT)";
+        db.execute(create, [])?;
         Ok(Self { manager, db: Arc::new(Mutex::new(db)) })
     }
 }
@@ -77,8 +79,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 // The recipe "A web handler" in docs/recipes.md quotes the next two functions, and a test compares the texts.
 
 /// If the client disconnects, axum drops this future at its current await, and the lock is released. Work that must
-/// complete regardless belongs in its own task: `tokio::spawn(request.run(..)).await`. Work that blocks belongs in a
-/// thread that owns the lock: `spawn_blocking(move || request.blocking_run(..)).await`.
+/// complete regardless belongs in its own task: `tokio::spawn(request.run(async move |guard| ..))`. Work that blocks
+/// belongs in a thread that owns the lock: `spawn_blocking(move || request.blocking_run(..)).await`.
 async fn update_report(State(app): State<App>, Path(id): Path<u32>) -> Response {
     let request = app.manager.lock(format!("report:{id}")).wait_timeout(Duration::from_secs(1));
     let work = request.run(async |guard| {
