@@ -11,7 +11,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has lost a lock under its work: {{ $labels.reason }} {{ $labels.label }}"
-          description: "A lock with max_hold ends so on purpose. Else check that the resource refuses old fencing tokens, and look for outages, blocked runtimes and paused machines."
+          description: "A lock with max_hold ends so on purpose. Otherwise check that the resource refuses old fencing tokens, and look for outages, blocked runtimes and paused machines."
 
       - alert: RedlatchUnavailable
         expr: sum by (job) (rate(redlatch_acquire_seconds_count{outcome="unavailable"}[5m])) > 0
@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} cannot acquire locks: too few nodes answer"
-          description: "`redlatch doctor` tells which nodes are unwell, and why."
+          description: "`redlatch doctor` tells which nodes are failing, and why."
 
       # Elections have a TTL of 15 seconds, unless you choose another: give them a `label`, leave it out here, and copy this
       # rule for them with 5 seconds.
@@ -51,4 +51,4 @@ groups:
           severity: warning
         annotations:
           summary: "node {{ $labels.node }} fails commands"
-          description: "Locks go on while a majority of the nodes answers. Mend it before another one fails."
+          description: "Locks go on while a majority of the nodes answers. Repair it before another one fails."

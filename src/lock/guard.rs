@@ -69,8 +69,8 @@ use crate::{
 /// extend or renewal.
 ///
 /// The loss of a renewed lock is logged as a warning, once. That of another lock is logged when you drop its guard, unless
-/// the loss was returned to you. Guards that [share a lock](crate::LockRequest::acquire_or_extend) and are dropped within a
-/// second of each other log nothing.
+/// the loss was returned to you. Guards that [share a lock](crate::LockRequest::acquire_or_extend) and are dropped together
+/// log nothing.
 ///
 /// # Release the lock
 ///
