@@ -2,7 +2,7 @@
 //!
 //! The task starts on the runtime where the manager is first used. When that runtime shuts down, the task moves to
 //! another runtime that the manager has been used on. If there is none, pending work stays in the registry until the
-//! manager is next used.
+//! next call of `ensure_task`.
 
 use std::{
     convert::Infallible,
