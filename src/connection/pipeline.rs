@@ -54,8 +54,8 @@ pub(super) struct Pipeline {
     pub(super) failure_count: u32,
     /// IDs of the claims that still need an undo on this connection. Built by the first `take_needs_undo`.
     needs_undo: Option<HashSet<u64>>,
-    /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant. Other
-    /// releases do not keep the connection open, because their retries would use up `MAX_RETIRED_CONNECTIONS`.
+    /// Whether an acquire or heal has timed out here. From then on, any release may be the undo of a late grant. Until
+    /// then, releases do not keep the connection open, because their retries would use up `MAX_RETIRED_CONNECTIONS`.
     pub(super) has_timed_out_grant: bool,
     /// When the cluster client of redis-rs last timed out an acquire, heal or undo; see [`Retention`].
     pub(super) cluster_timeout_at: Option<LeaseInstant>,
@@ -71,15 +71,15 @@ pub(super) struct Pipeline {
 /// closed socket, one segment first. The server would grant the acquire in that segment, and its reply would draw a RST,
 /// which discards the undo.
 ///
-/// After a late reply to the acquire, it stays open until the undo is answered too. With TLS, Redis reads one record at a
-/// time, so a RST also discards the undos that it has received but not read yet.
+/// After a late reply to the acquire, the connection stays open until the undo is answered too. With TLS, Redis reads one
+/// record at a time, so a RST also discards the undos that it has received but not read yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     /// A timeout of the cluster client is not an answer, although it removes the request from the queue. No reply can be
     /// seen after it, so the connection stays open for [`TCP_USER_TIMEOUT`], the limit for retransmissions.
     UntilAnswered,
     /// Until the claim's TTL has passed, because the manager was dropped and its tasks must end. A timeout of the cluster
-    /// client ends it earlier.
+    /// client ends the wait earlier.
     UntilExpiry,
     None,
 }
@@ -257,12 +257,8 @@ impl Pipeline {
     /// kernel cannot deliver that command without its undo. Any other close must still deliver the last releases.
     pub(super) fn prepare_for_close(&self) {
         if let Some(buffer) = &self.buffer {
-            buffer.set_reset_on_close(self.granting_claims().next().is_some());
+            let may_grant = self.queue.requests().any(|request| request.granting_claim().is_some());
+            buffer.set_reset_on_close(may_grant);
         }
-    }
-
-    /// The claims of the unanswered acquires and heals.
-    fn granting_claims(&self) -> impl Iterator<Item = &Claim> {
-        self.queue.requests().filter_map(OutgoingRequest::granting_claim)
     }
 }

@@ -97,8 +97,8 @@ struct Supervisor<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     /// The main process exited or was killed by a signal. `code` is its exit code, or that for the signal which ended the
-    /// wait for leftover processes. `all_exited` is `false` if one of those survived KILL. `exited_with_zero` refers to the
-    /// main process in either case.
+    /// wait for leftover processes. `all_exited` is `false` if one of those survived KILL. `exited_with_zero` is `true` if the
+    /// main process exited with 0, even if a signal then ended that wait.
     Exited { code: u8, exited_with_zero: bool, all_exited: bool, interrupted_by: Option<Signal> },
     /// The job was terminated because the lock was lost or about to expire.
     Lost { interrupted_by: Option<Signal> },
