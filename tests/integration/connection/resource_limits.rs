@@ -10,12 +10,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use redlatch::{Error, LockManager, Retry};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::support::{Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout};
+use crate::support::{
+    Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout, without_timers,
+};
 
 on_servers!(tasks_stay_bounded_while_servers_hang, tasks_stay_bounded_while_servers_are_down);
 
@@ -39,8 +41,9 @@ async fn assert_tasks_stay_bounded(fixture: &Fixture, start_outage: impl Fn(&Ser
     let before = tasks();
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
     let names = (0..CALLERS).map(|index| format!("held-{index}"));
-    let held = join_all(names.map(|name| manager.lock(name).ttl(secs(1)).acquire())).await;
-    let held: Vec<_> = held.into_iter().flatten().collect();
+    // A timeout here could leave locks on a bare majority, and each of those would start a healing task.
+    let acquires = try_join_all(names.map(|name| manager.lock(name).ttl(secs(1)).acquire()));
+    let held = without_timers(acquires).await.unwrap();
     fixture.servers().iter().for_each(start_outage);
     let (started, mut max_tasks, mut calls) = (Instant::now(), 0, 0);
     while started.elapsed() < OUTAGE {
