@@ -132,10 +132,22 @@ impl Fixture {
         self.servers().iter().all(|server| server.pttl(key) > Some(min))
     }
 
-    /// Waits until every real server holds `key`.
+    /// Waits until every real server holds `key`. Call this while the guard exists: after `forget` or `into_ticket`,
+    /// the acquire is not resent to a slow server that replies `NOSCRIPT`.
     pub(crate) async fn wait_until_set(&self, key: &str) {
         eventually("every server has the key", async || {
             self.servers().iter().all(|server| server.get(key).is_some())
+        })
+        .await;
+    }
+
+    /// Waits until every real server holds `key`, and `manager` has received their replies. Before that, the lock may
+    /// have only a bare majority of votes, and is lost if one of those servers loses the key.
+    pub(crate) async fn wait_for_all_votes(&self, manager: &LockManager, key: &str) {
+        self.wait_until_set(key).await;
+        // Replies arrive in order on each connection.
+        eventually("every server has replied", async || {
+            manager.ping().await.iter().all(|node| node.round_trip().is_ok())
         })
         .await;
     }

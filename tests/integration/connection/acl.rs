@@ -151,11 +151,17 @@ async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture)
     for permissions in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
         fixture.servers().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
         let manager = build_manager(restricted_urls(&fixture, &with_ping(permissions)));
+        // A server's vote follows its reply to the previous release, which reports the denial.
+        let acquire = async |key| {
+            let guard = manager.lock(key).ttl(secs(600)).await.unwrap();
+            fixture.wait_for_all_votes(&manager, key).await;
+            guard
+        };
         for connections in 1..=2 {
             for key in ["one", "two", "three"] {
-                manager.lock(key).ttl(secs(600)).await.unwrap().release().await.unwrap();
+                acquire(key).await.release().await.unwrap();
                 fixture.wait_until_empty(key).await;
-                drop(manager.lock(key).ttl(secs(600)).await.unwrap());
+                drop(acquire(key).await);
                 fixture.wait_until_empty(key).await;
             }
             for server in fixture.servers() {
@@ -308,7 +314,7 @@ async fn heal_with_denied_counter_set_leaves_no_lock() {
     let (events, request) = (Events::default(), manager.lock("k").ttl(secs(600)));
     let request = request.on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
-    fixture.wait_until_set("k").await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     let server = &fixture.servers()[1];
     server.create_user("limited", "secret", &permissions_without_counter_set());
     server.command(&["DEL", "k", "{k}:fence"]);

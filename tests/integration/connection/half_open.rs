@@ -44,7 +44,11 @@ impl ProxiedServers {
         .await;
         eventually("all servers have cached the scripts", async || {
             let released = match manager.lock("k").try_acquire().await {
-                Ok(guard) => guard.release().await,
+                Ok(guard) => {
+                    // After the release, the script would not be resent to a server that replies `NOSCRIPT`.
+                    wait_for_replies(manager).await;
+                    guard.release().await
+                }
                 Err(error) => Err(error),
             };
             let has_counter = |server: &Server| server.counter("{k}:fence").is_some();

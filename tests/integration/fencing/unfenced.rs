@@ -238,8 +238,9 @@ async fn released_unfenced_lock_leaves_no_keys(fixture: Fixture) {
 #[tokio::test]
 async fn unfenced_lock_is_healed_on_minority() {
     let fixture = Fixture::with_servers(3);
-    let guard = acquire_auto_renewed(&unfenced(&fixture)).await;
-    fixture.wait_until_set("k").await;
+    let manager = unfenced(&fixture);
+    let guard = acquire_auto_renewed(&manager).await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[1].del("k");
     fixture.wait_until_set("k").await;
     assert!(guard.is_valid());

@@ -204,11 +204,11 @@ fn renewal_margin_and_node_latency_are_recorded() {
         })
         .await;
         assert!(scrape.value("renewal_margin_seconds_sum") > 600.0);
-        guard.release().await.unwrap();
         for server in fixture.servers() {
             let series = format!("node_seconds_count{{node=\"{}\"}}", server.name());
-            assert!(scrape.value(&series) > 1.5, "{series}");
+            eventually(&series, async || scrape.value(&series) > 1.5).await;
         }
+        guard.release().await.unwrap();
         scrape.assert_value("renewal_failures_total", 0);
     });
 }

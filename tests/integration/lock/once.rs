@@ -289,9 +289,10 @@ async fn cancelled_run_once_does_not_mark_done(fixture: Fixture) {
 /// Healing must not restore the key on a node where another owner's done mark has replaced it.
 async fn renewal_does_not_overwrite_done_mark(fixture: Fixture) {
     let events = Events::default();
-    let request = fixture.manager().lock("k").ttl(secs(600)).auto_renew_every(millis(20));
+    let manager = fixture.manager();
+    let request = manager.lock("k").ttl(secs(600)).auto_renew_every(millis(20));
     let guard = request.on_renewal(events.callback()).await.unwrap();
-    fixture.wait_until_set("k").await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     let mark = "\u{1}\u{1}another";
     let server = &fixture.servers()[0];
     server.command(&["SET", "k", mark, "PX", "600000"]);

@@ -384,8 +384,9 @@ async fn reader_raises_lower_counters_to_its_token() {
 #[tokio::test]
 async fn renewal_restores_reader_and_floor_on_node_that_lost_its_data() {
     let fixture = Fixture::with_servers(3);
-    let guard = reader(&fixture.manager()).auto_renew_every(millis(20)).await.unwrap();
-    fixture.wait_until_set("k").await;
+    let manager = fixture.manager();
+    let guard = reader(&manager).auto_renew_every(millis(20)).await.unwrap();
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].command(&["FLUSHALL"]);
     fixture.wait_until_set("k").await;
     let floor = guard.fencing_token().get() - 1;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlatch::{FencingToken, LockManager, LockTicket, OwnerToken};
+use redlatch::{FencingToken, LockManager, LockRequest, LockTicket, OwnerToken};
 
 use crate::support::{Fixture, LONG_TTL, eventually, on_servers, secs};
 
@@ -49,9 +49,8 @@ async fn renewal_extends_lock_and_keeps_its_tokens(fixture: Fixture) {
     let manager = fixture.manager();
     let requests = [manager.lock("random"), manager.lock("chosen").owner(instance(7))];
     for request in requests {
-        let lock = request.ttl(SHORT_TTL).await.unwrap().into_ticket();
+        let lock = ticket_on_all_servers(&fixture, request.ttl(SHORT_TTL)).await;
         let (key, owner) = (lock.key(), lock.owner_token());
-        fixture.wait_until_set(key).await;
         assert!(renew(&manager, key, owner, LONG_TTL).await.unwrap());
         assert_renews(&fixture, key, owner).await;
         assert_eq!(manager.inspect(key).await.unwrap().fencing_token(), Some(lock.fencing_token()));
@@ -66,8 +65,8 @@ async fn renewal_extends_unfenced_and_foreign_locks(fixture: Fixture) {
         fixture.wait_until_deleted(key).await;
     }
     for key in ["unfenced:new", "unfenced:used"] {
-        let lock = manager.lock(key).unfenced().ttl(SHORT_TTL).await.unwrap().into_ticket();
-        fixture.wait_until_set(key).await;
+        let request = manager.lock(key).unfenced().ttl(SHORT_TTL);
+        let lock = ticket_on_all_servers(&fixture, request).await;
         assert_renews(&fixture, key, lock.owner_token()).await;
     }
     for key in ["foreign:new", "foreign:used"] {
@@ -82,9 +81,8 @@ async fn renewal_does_not_recreate_lock_that_is_gone(fixture: Fixture) {
     let manager = fixture.manager();
     assert!(!renew(&manager, "k", &instance(7), LONG_TTL).await.unwrap());
     for request in [manager.lock("random"), manager.lock("chosen").owner(instance(7))] {
-        let lock = request.await.unwrap().into_ticket();
+        let lock = ticket_on_all_servers(&fixture, request).await;
         let (key, owner) = (lock.key(), lock.owner_token());
-        fixture.wait_until_set(key).await;
         fixture.delete(key, owner).await;
         assert!(!renew(&manager, key, owner, LONG_TTL).await.unwrap());
     }
@@ -128,12 +126,19 @@ async fn renewal_does_not_affect_existing_guard(fixture: Fixture) {
 async fn renewal_with_node_down_needs_lock_on_both_other_nodes() {
     let fixture = Fixture::with_servers(3);
     let (manager, owner) = (fixture.manager(), instance(7));
-    manager.lock("k").owner(owner.clone()).await.unwrap().forget();
+    let guard = manager.lock("k").owner(owner.clone()).await.unwrap();
     fixture.wait_until_set("k").await;
+    guard.forget();
     fixture.servers()[2].kill();
     assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap());
     fixture.servers()[1].del("k");
     assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap_err().is_unavailable());
+}
+
+async fn ticket_on_all_servers(fixture: &Fixture, request: LockRequest) -> LockTicket {
+    let guard = request.await.unwrap();
+    fixture.wait_until_set(guard.key()).await;
+    guard.into_ticket()
 }
 
 /// Renews with a new manager, and closes it so that any release would have been sent.

@@ -354,9 +354,10 @@ async fn pending_replies_from_one_node_do_not_block_renewal() {
 #[tokio::test]
 async fn renewal_restores_key_lost_on_minority() {
     let fixture = Fixture::with_servers(3);
-    let request = fixture.manager().lock("k").ttl(secs(600));
+    let manager = fixture.manager();
+    let request = manager.lock("k").ttl(secs(600));
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].del("k");
     eventually("the key is back", async || {
         fixture.servers()[0].get("k").as_deref() == Some(guard.owner_token().as_str())
@@ -372,8 +373,10 @@ async fn renewal_restores_key_lost_on_minority() {
 async fn renewal_survives_minority_restart() {
     let fixture = Fixture::with_servers(3);
     let events = Events::default();
-    let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
+    let manager = fixture.manager();
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].restart();
     events.wait_for_renewals(10).await;
     assert!(guard.is_valid() && events.losses().is_empty());
@@ -387,8 +390,10 @@ async fn renewal_survives_minority_restart() {
 async fn renewal_does_not_overwrite_foreign_key_on_minority() {
     let fixture = Fixture::with_servers(3);
     let events = Events::default();
-    let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
+    let manager = fixture.manager();
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].command(&["SET", "k", "foreign", "PX", "600000"]);
     events.wait_for_renewals(5).await;
     assert_eq!(fixture.servers()[0].get("k").as_deref(), Some("foreign"));
@@ -433,9 +438,10 @@ async fn start_ticker(manager: &LockManager) -> (redlatch::LockGuard, Events) {
 #[tokio::test]
 async fn renewal_restores_key_limited_number_of_times() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
-    let request = fixture.manager().lock("k").ttl(secs(600)).on_renewal(events.callback());
+    let manager = fixture.manager();
+    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(10)).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     let flaky_server = &fixture.servers()[0];
     let mut restores = 0;
     loop {

@@ -183,8 +183,9 @@ async fn reply_after_loss_does_not_revive_lock(fixture: Fixture) {
 #[tokio::test]
 async fn lock_survives_losing_key_on_minority() {
     let fixture = Fixture::with_servers(3);
-    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
+    let manager = fixture.manager();
+    let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].command(&["SET", "k", "foreign", "PX", "600000"]);
     guard.extend(secs(600)).await.unwrap();
     assert!(guard.is_valid());

@@ -286,6 +286,7 @@ fn renewal_continues_after_runtime_of_unfinished_release_shuts_down() {
     let renewed = manager.lock("renewed").ttl(secs(20)).auto_renew_every(millis(50));
     let renewed = second.block_on(renewed.acquire()).unwrap();
     first.block_on(fixture.wait_until_set("dropped"));
+    second.block_on(fixture.wait_for_all_votes(&manager, "renewed"));
     fixture.servers()[2].kill();
     first.block_on(async { drop(dropped) });
     drop(first);

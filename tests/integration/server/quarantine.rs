@@ -87,7 +87,7 @@ async fn restarted_node_is_healed_after_quarantine_ends() {
     let retry = Retry::jittered(millis(20), millis(20));
     let request = manager.lock("k").retry(retry).on_renewal(events.callback());
     let _guard = with_timeout(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
-    eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
+    fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].restart();
     // More renewals than `MAX_HEALS`.
     events.wait_for_renewals(20).await;
