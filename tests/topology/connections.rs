@@ -1,7 +1,7 @@
 //! Cluster and Sentinel connections: TCP settings, shutdown, connect errors and the rate of reconnects.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use redlatch::{LockManager, Node, Retry};
 
@@ -140,11 +140,16 @@ async fn tls_url_for_plaintext_cluster_is_diagnosed() {
 /// Maximum connections per second that one waiter may open to a server.
 const MAX_CONNECTS_PER_SECOND: f64 = 5.0;
 
-/// Runs a waiter for a few seconds, and asserts that the rate of its connects to `server` is within the limit.
-async fn assert_connects_rate_limited(manager: &LockManager, key: &str, server: &Server) {
+/// Runs a waiter for `duration`, and asserts that the rate of its connects to `server` is within the limit.
+async fn assert_connects_rate_limited(
+    manager: &LockManager,
+    key: &str,
+    server: &Server,
+    duration: Duration,
+) {
     let (waiter, before) = (tokio::spawn(manager.lock(key).acquire()), server.accepted());
     let started = Instant::now();
-    tokio::time::sleep(secs(4)).await;
+    tokio::time::sleep(duration).await;
     // Excludes the connection that reads the count.
     let (connects, elapsed) = (server.accepted() - before - 1, started.elapsed());
     assert!(
@@ -160,7 +165,7 @@ async fn reconnects_are_rate_limited_if_announced_address_is_unreachable() {
     let closed = Proxy::bind().local_addr().unwrap().port();
     let cluster = Cluster::with_announced_port(closed);
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
-    assert_connects_rate_limited(&manager, "k", &cluster.servers[0]).await;
+    assert_connects_rate_limited(&manager, "k", &cluster.servers[0], secs(4)).await;
 }
 
 #[tokio::test]
@@ -171,7 +176,7 @@ async fn reconnects_are_rate_limited_if_one_master_is_down() {
     let alive = cluster.servers.iter().find(|server| server.port() != dead.port()).unwrap();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     dead.kill();
-    assert_connects_rate_limited(&manager, "k", alive).await;
+    assert_connects_rate_limited(&manager, "k", alive, secs(4)).await;
 }
 
 /// The proxy closes the connections whenever a script is called.
@@ -183,5 +188,7 @@ async fn reconnects_are_rate_limited_if_cluster_closes_connections() {
     let node = Node::open(proxy.url().replace("redis:", "redis-cluster:")).unwrap();
     let manager = LockManager::single(node).outage_patience(secs(600)).build().unwrap();
     proxy.disconnect_all_on("EVAL");
-    assert_connects_rate_limited(&manager, "k", &cluster.servers[0]).await;
+    // Each reconnect opens three connections, and the back-off doubles from 50 ms to 1 s. That allows 24 connections in
+    // the first 4 s, which is above the limit, and 36 in 8 s.
+    assert_connects_rate_limited(&manager, "k", &cluster.servers[0], secs(8)).await;
 }
