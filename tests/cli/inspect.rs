@@ -1,7 +1,7 @@
 //! `redlatch inspect`.
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, secs};
+use crate::support::{Server, eventually, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
@@ -11,6 +11,10 @@ async fn inspect_shows_holder_and_every_vote() {
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
+    eventually("every server has the key", async || {
+        servers.iter().all(|server| server.get("k").is_some())
+    })
+    .await;
     servers[2].kill();
     let token = workdir.read("up").trim().to_owned();
     let holder = format!("-{} since ", running.pid());

@@ -143,6 +143,8 @@ impl Fixture {
 
     /// Waits until every real server holds `key`, and `manager` has received their replies. Before that, the lock may
     /// have only a bare majority of votes, and is lost if one of those servers loses the key.
+    ///
+    /// If the key existed before, as for a join, first wait until every server has run the command of `manager`.
     pub(crate) async fn wait_for_all_votes(&self, manager: &LockManager, key: &str) {
         self.wait_until_set(key).await;
         // Replies arrive in order on each connection.

@@ -70,8 +70,11 @@ async fn restarted_node_is_not_healed_during_quarantine() {
     .await;
     held.forget();
     let quarantined = fixture.builder().restart_quarantine(secs(86_400)).build().unwrap();
-    let request = quarantined.lock("k").owner(owner).ttl(secs(600)).on_renewal(events.callback());
+    let request = quarantined.lock("k").owner(owner).ttl(secs(900)).on_renewal(events.callback());
     let guard = request.auto_renew_every(millis(20)).acquire_or_extend().await.unwrap();
+    eventually("every server has extended the key", async || fixture.pttl_exceeds("k", secs(600)))
+        .await;
+    fixture.wait_for_all_votes(&quarantined, "k").await;
     fixture.servers()[0].restart();
     events.wait_for_renewals(20).await;
     assert_eq!(fixture.servers()[0].get("k"), None);
