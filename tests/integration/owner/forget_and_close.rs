@@ -13,7 +13,7 @@ fn owner() -> OwnerToken {
     OwnerToken::new("deploy").unwrap()
 }
 
-/// New servers reply `NOSCRIPT` to the command that marks the lock as held, so it must be sent a second time.
+/// New servers have not cached the script that marks the lock as held.
 #[test]
 fn owner_joins_lock_after_forget_close_and_runtime_shutdown() {
     for server_count in [1, 3] {

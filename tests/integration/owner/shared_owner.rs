@@ -120,7 +120,7 @@ async fn dropping_one_shared_guard_ends_lock_for_all(fixture: Fixture) {
     assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
 }
 
-/// The guard is forgotten before the script that marks the lock as held has even received its `NOSCRIPT` reply.
+/// The guard is forgotten before the reply to the command that marks the lock as held has arrived.
 async fn immediately_forgotten_lock_can_be_joined(fixture: Fixture) {
     let manager = fixture.manager();
     let request = || manager.lock("k").owner(owner()).ttl(secs(600));
