@@ -1,28 +1,26 @@
 //! `redlatch inspect`.
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually, secs};
+use crate::support::{Fixture, Server, secs};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
 async fn inspect_shows_holder_and_every_vote() {
-    let (workdir, servers) = (WorkDir::new(), Server::start_many(3));
+    let (workdir, fixture) = (WorkDir::new(), Fixture::with_servers(3));
+    let servers = fixture.servers();
     let script = "echo $REDLATCH_FENCING_TOKEN > up; while ! test -e stop; do sleep 0.02; done";
-    let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
+    let mut command = redlatch(servers, &["run", "k", "--", "sh", "-c", script]);
     let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
-    eventually("every server has the key", async || {
-        servers.iter().all(|server| server.get("k").is_some())
-    })
-    .await;
+    fixture.wait_until_set("k").await;
     servers[2].kill();
     let token = workdir.read("up").trim().to_owned();
     let holder = format!("-{} since ", running.pid());
-    let ended = run_on(&servers, &["inspect", "k"]).await;
+    let ended = run_on(servers, &["inspect", "k"]).await;
     ended.assert_code(0).assert_stdout("k is held by ").assert_stdout(&holder);
     ended.assert_stdout(&format!(", fencing token {token}\n")).assert_stdout("refused");
 
-    let lock = run_on(&servers, &["inspect", "--json", "k"]).await.assert_code(0).json().remove(0);
+    let lock = run_on(servers, &["inspect", "--json", "k"]).await.assert_code(0).json().remove(0);
     assert_eq!((&lock["key"], &lock["held"]), (&"k".into(), &true.into()));
     assert_eq!(lock["fencing_token"].to_string(), token);
     assert!(lock["expires_in_ms"].as_u64().is_some_and(|remaining| remaining <= 30_000), "{lock}");

@@ -7,7 +7,7 @@ use tokio::runtime::Builder;
 
 use super::proxy::Proxy;
 use super::server::Server;
-use super::wait::{LONG_TTL, MAX_WAIT, eventually, with_timeout};
+use super::wait::{LONG_TTL, MAX_WAIT, eventually, wait_until_all_reply, with_timeout};
 
 #[derive(Debug)]
 pub(crate) enum Fixture {
@@ -148,10 +148,7 @@ impl Fixture {
     pub(crate) async fn wait_for_all_votes(&self, manager: &LockManager, key: &str) {
         self.wait_until_set(key).await;
         // Replies arrive in order on each connection.
-        eventually("every server has replied", async || {
-            manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-        })
-        .await;
+        wait_until_all_reply(manager).await;
     }
 
     /// Waits until the release channel of `key` has a subscriber on every real server.

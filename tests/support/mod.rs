@@ -34,7 +34,7 @@ pub(crate) use stub::{Stub, StubReply};
 pub(crate) use trace::{Record, Trace};
 pub(crate) use wait::{
     LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin,
-    with_frozen_clock, with_timeout,
+    wait_until_all_reply, with_frozen_clock, with_timeout,
 };
 
 /// Runs each async test function against one server, three servers, one in-memory node and three in-memory nodes.

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use redlatch::LockManager;
 use tokio::time::{Instant, advance, pause, resume, sleep, timeout};
 
 /// The upper limit for any wait in a test, far above what a loaded machine needs.
@@ -20,6 +21,14 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
         assert!(start.elapsed() < MAX_WAIT, "never came true: {description}");
         sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Waits until every node replies to a ping, including the slowest, which an acquire does not wait for.
+pub(crate) async fn wait_until_all_reply(manager: &LockManager) {
+    eventually("every node replies", async || {
+        manager.ping().await.iter().all(|node| node.round_trip().is_ok())
+    })
+    .await;
 }
 
 /// Advances tokio's clock. The time passes for the crate, but not for real servers.

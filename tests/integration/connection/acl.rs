@@ -7,7 +7,7 @@ use redlatch::{LockGuard, LockManager, LockManagerBuilder};
 
 use crate::support::{
     Events, Fixture, LONG_TTL, MAX_WAIT, Server, eventually, millis, on_servers, poll_times, secs,
-    with_timeout,
+    wait_until_all_reply, with_timeout,
 };
 
 on_servers!(
@@ -151,7 +151,8 @@ async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture)
     for permissions in [&["~*", "allchannels"][..], &["~*", "resetchannels", "+publish"]] {
         fixture.servers().iter().for_each(|server| drop(server.command(&["ACL", "LOG", "RESET"])));
         let manager = build_manager(restricted_urls(&fixture, &with_ping(permissions)));
-        // A server's vote follows its reply to the previous release, which reports the denial.
+        // The manager stops publishing once the reply to a release reports the denial. Waiting for all votes ensures
+        // that this reply has arrived before the next release.
         let acquire = async |key| {
             let guard = manager.lock(key).ttl(secs(600)).await.unwrap();
             fixture.wait_for_all_votes(&manager, key).await;
@@ -169,10 +170,7 @@ async fn denied_publish_appears_in_acl_log_once_per_connection(fixture: Fixture)
                 server.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
             }
             // The first request on a killed connection may fail.
-            eventually("the manager is connected again", async || {
-                manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-            })
-            .await;
+            wait_until_all_reply(&manager).await;
         }
     }
 }

@@ -6,7 +6,8 @@ use std::{future::Future, time::Duration};
 use redlatch::{LockManager, LockManagerBuilder};
 
 use crate::support::{
-    Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs, with_timeout,
+    Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs,
+    wait_until_all_reply, with_timeout,
 };
 
 /// Longer than the idle time after which a connection needs a health check.
@@ -38,10 +39,7 @@ impl ProxiedServers {
 
     /// Waits until all nodes are connected and have cached the scripts, including the slowest, which no call waits for.
     async fn connect(&self, manager: &LockManager) {
-        eventually("all nodes are connected", async || {
-            manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-        })
-        .await;
+        wait_until_all_reply(manager).await;
         eventually("all servers have cached the scripts", async || {
             let released = match manager.lock("k").try_acquire().await {
                 Ok(guard) => {

@@ -16,7 +16,8 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::support::{
-    Fixture, Proxy, Server, eventually, millis, on_servers, secs, with_timeout, without_timers,
+    Fixture, Proxy, Server, eventually, millis, on_servers, secs, wait_until_all_reply,
+    with_timeout, without_timers,
 };
 
 on_servers!(tasks_stay_bounded_while_servers_hang, tasks_stay_bounded_while_servers_are_down);
@@ -81,10 +82,7 @@ async fn undos_for_unresponsive_minority_end_with_ttl() {
     let fixture = Fixture::with_servers(3);
     let before = tasks();
     let manager = fixture.builder().node_timeout(millis(50)).build().unwrap();
-    eventually("all nodes are connected", async || {
-        manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-    })
-    .await;
+    wait_until_all_reply(&manager).await;
     fixture.servers()[2].pause();
     for _ in 0..10 {
         let names = (0..CALLERS).map(|index| format!("k-{index}"));

@@ -3,7 +3,8 @@
 use redlatch::{Error, LockManager, LockStatus, Node, OwnerToken};
 
 use crate::support::{
-    Fixture, Server, error_messages, eventually, everywhere, millis, on_servers, secs, with_timeout,
+    Fixture, Server, error_messages, eventually, everywhere, millis, on_servers, secs,
+    wait_until_all_reply, with_timeout,
 };
 
 everywhere!(
@@ -292,10 +293,7 @@ async fn ping_succeeds_after_servers_restart(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::kill);
     with_timeout(manager.ping()).await;
     fixture.servers().iter().for_each(Server::restart);
-    eventually("every node replies", async || {
-        manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-    })
-    .await;
+    wait_until_all_reply(&manager).await;
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::support::{
     Events, Fixture, Proxy, Record, Server, Trace, eventually, everywhere, millis, on_servers,
-    secs, with_timeout,
+    secs, wait_until_all_reply, with_timeout,
 };
 
 everywhere!(
@@ -547,13 +547,6 @@ async fn assert_all_fail(manager: &LockManager) {
         assert!(manager.ping().await.iter().all(|node| node.round_trip().is_err()));
         with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     }
-}
-
-async fn wait_until_all_reply(manager: &LockManager) {
-    eventually("every node replies", async || {
-        manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-    })
-    .await;
 }
 
 /// Returns the events with this level and message.

@@ -7,7 +7,8 @@ use redlatch::{ClockDrift, Error, LockGuard, LockManager};
 use tokio::time::Instant;
 
 use crate::support::{
-    Fixture, Proxy, Server, Trace, eventually, everywhere, millis, on_servers, secs, with_timeout,
+    Fixture, Proxy, Server, Trace, eventually, everywhere, millis, on_servers, secs,
+    wait_until_all_reply, with_timeout,
 };
 
 everywhere!(
@@ -397,10 +398,7 @@ async fn extend_during_outage_returns_unavailable(fixture: Fixture) {
         let error = with_timeout(guard.extend(secs(5))).await.unwrap_err();
         fixture.servers().iter().for_each(Server::resume);
         assert!(error.is_unavailable(), "{error:?}");
-        eventually("the servers are back", async || {
-            manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-        })
-        .await;
+        wait_until_all_reply(&manager).await;
     }
 }
 

@@ -9,7 +9,8 @@ use redlatch::{Error, LockGuard, LockManager, LockManagerBuilder, Node, Retry};
 use tokio::time::Instant;
 
 use crate::support::{
-    Fixture, Server, error_messages, eventually, millis, on_servers, secs, with_timeout,
+    Fixture, Server, error_messages, eventually, millis, on_servers, secs, wait_until_all_reply,
+    with_timeout,
 };
 
 on_servers!(
@@ -344,10 +345,7 @@ async fn release_on_read_only_servers_reports_cause(fixture: Fixture) {
 async fn connected_manager(fixture: &Fixture, node_timeout: Duration) -> LockManager {
     let builder = fixture.builder().node_timeout(node_timeout);
     let manager = builder.outage_patience(millis(300)).build().unwrap();
-    eventually("every node is connected", async || {
-        manager.ping().await.iter().all(|node| node.round_trip().is_ok())
-    })
-    .await;
+    wait_until_all_reply(&manager).await;
     manager
 }
 
