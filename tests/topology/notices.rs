@@ -21,11 +21,8 @@ async fn cluster_subscriber_reconnects_after_its_server_dies() {
     let (holding, waiting) = (cluster.manager(), cluster.manager());
     assert_notice_hands_over(&holding, &waiting, &cluster.servers).await;
     let subscribed_server = cluster.servers.iter().find(|server| has_subscriber(server)).unwrap();
+    eventually("the release is replicated", async || cluster.lock_keys().is_empty()).await;
     subscribed_server.kill();
-    eventually("the cluster recovers", async || {
-        with_timeout(holding.lock("k").try_acquire()).await.is_ok()
-    })
-    .await;
     assert_notice_hands_over(&holding, &waiting, &cluster.servers).await;
 }
 
@@ -47,10 +44,22 @@ pub(crate) async fn assert_notice_hands_over(
     waiting: &LockManager,
     servers: &[Server],
 ) {
-    let guard = with_timeout(holding.lock("k").ttl(secs(600)).acquire()).await.unwrap();
-    let subscribed =
-        eventually("the waiter subscribes", async || servers.iter().any(has_subscriber));
-    let release = async { guard.release().await.unwrap() };
+    // A holder that waited would subscribe too. That would pass for the waiter's subscription, and the clock would be
+    // frozen while the waiter still needs timers to reconnect.
+    let mut guard = None;
+    eventually("the holder has the lock", async || {
+        guard = holding.lock("k").ttl(secs(600)).try_acquire().await.ok();
+        guard.is_some()
+    })
+    .await;
+    let subscribed = async {
+        eventually("the waiter subscribes", async || servers.iter().any(has_subscriber)).await;
+        // A slot refresh can need timers too. redis-rs sends no new request until it has ended.
+        for manager in [holding, waiting] {
+            eventually("the master replies", async || manager.inspect("k").await.is_ok()).await;
+        }
+    };
+    let release = async { guard.unwrap().release().await.unwrap() };
     let next = woken_by_release(waiting, waiting.lock("k").acquire(), subscribed, release).await;
     with_timeout(next.unwrap().release()).await.unwrap();
 }
