@@ -1,11 +1,11 @@
 //! `redlatch run` on a lock that is already held: waiting, not waiting, minimum hold time and permits.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
 
 use crate::process::{Running, redlatch, run, run_on};
+use crate::support::shared_process::write_executable;
 use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
@@ -116,8 +116,7 @@ async fn min_hold_does_not_apply_when_command_cannot_start() {
     // A missing program is reported before the lock is acquired, but a missing interpreter only afterwards.
     let workdir = WorkDir::new();
     let script = workdir.path("script");
-    fs::write(&script, "#!/nowhere/to/be/found\n").unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    write_executable(&script, "#!/nowhere/to/be/found\n");
     let args = ["-v", "run", "--no-wait", "--min-hold", "60s", "k", "--", script.to_str().unwrap()];
     run_on(&servers, &args).await.assert_code(127).assert_stderr("acquired k");
     let kept = servers.iter().filter(|server| server.get("k").is_some()).count();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
@@ -10,6 +9,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::process::{Finished, Running, run};
+use crate::support::shared_process::write_executable;
 use crate::support::{Server, eventually};
 
 const PAGE: &str = include_str!("../../docs/cron.md");
@@ -46,8 +46,7 @@ impl Host {
     fn script(&self, file: &str, text: &str) {
         let path = self.path(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_executable(&path, &format!("#!/bin/sh\n{text}\n"));
     }
 
     fn here(&self, text: &str) -> String {

@@ -1,16 +1,11 @@
 //! Messages for common mistakes and unusual keys: each gives the cause, and what to do.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 
 use crate::process::{Finished, bare_command, redlatch, run, run_on};
+use crate::support::shared_process::write_executable;
 use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
-
-fn write_executable(workdir: &WorkDir, name: &str, text: &str) {
-    fs::write(workdir.path(name), text).unwrap();
-    fs::set_permissions(workdir.path(name), fs::Permissions::from_mode(0o755)).unwrap();
-}
 
 async fn run_in(workdir: &WorkDir, servers: &[Server], args: &[&str]) -> Finished {
     let mut command = redlatch(servers, args);
@@ -115,7 +110,7 @@ async fn break_of_semaphore_names_its_permits() {
 #[tokio::test]
 async fn program_in_current_directory_needs_path() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
-    write_executable(&workdir, "job.sh", "#!/bin/sh\n");
+    write_executable(&workdir.path("job.sh"), "#!/bin/sh\n");
     for subcommand in ["run", "lead"] {
         let ended = run_in(&workdir, &servers, &[subcommand, "k", "job.sh"]).await;
         ended.assert_code(127).assert_stderr("job.sh: not in PATH; try ./job.sh");
@@ -125,7 +120,7 @@ async fn program_in_current_directory_needs_path() {
 #[tokio::test]
 async fn script_without_interpreter_line_runs_in_shell() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
-    write_executable(&workdir, "job.sh", "echo \"$REDLATCH_KEY $# $1\"; exit 7\n");
+    write_executable(&workdir.path("job.sh"), "echo \"$REDLATCH_KEY $# $1\"; exit 7\n");
     let ended = run_in(&workdir, &servers, &["run", "k", "./job.sh", "a  $b"]).await;
     ended.assert_code(7).assert_stdout("k 1 a  $b\n");
     let mut command = redlatch(&servers, &["lead", "e", "job.sh"]);
@@ -137,7 +132,7 @@ async fn script_without_interpreter_line_runs_in_shell() {
 #[tokio::test]
 async fn unknown_binary_format_is_not_run_in_shell() {
     let (workdir, servers) = (WorkDir::new(), [Server::start()]);
-    write_executable(&workdir, "job", "\x7fELF\0\0\0\0\nexit 7\n");
+    write_executable(&workdir.path("job"), "\x7fELF\0\0\0\0\nexit 7\n");
     let ended = run_in(&workdir, &servers, &["--json", "run", "k", "./job"]).await;
     ended.assert_code(126).assert_stderr(r#""event":"failed""#);
 }

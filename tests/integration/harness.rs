@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::{Monitor, Proxy, Server, eventually, poll_times};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::support::shared_process::in_own_process;
+use crate::support::{Monitor, Proxy, Server, Trace, eventually, poll_times};
 
 #[test]
 fn started_server_replies_and_is_empty() {
@@ -90,4 +93,23 @@ async fn poll_times_zero_does_not_poll() {
     let mut touched = false;
     poll_times(0, async { touched = true }).await;
     assert!(!touched);
+}
+
+#[test]
+fn starting_server_raises_descriptor_limit_up_to_hard_limit() {
+    in_own_process(|| {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(64), maximum: Some(200) }).unwrap();
+        let _server = Server::start();
+        assert_eq!(getrlimit(Resource::Nofile).current, Some(200));
+    });
+}
+
+#[test]
+fn trace_records_callsite_that_another_thread_reached_first() {
+    in_own_process(|| {
+        let (trace, log) = (Trace::start(), || tracing::warn!("logged"));
+        std::thread::spawn(log).join().unwrap();
+        log();
+        assert_eq!(trace.events().len(), 1);
+    });
 }

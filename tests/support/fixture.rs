@@ -7,6 +7,7 @@ use tokio::runtime::Builder;
 
 use super::proxy::Proxy;
 use super::server::Server;
+use super::shared_process::raise_descriptor_limit;
 use super::wait::{LONG_TTL, MAX_WAIT, eventually, wait_until_all_reply, with_timeout};
 
 #[derive(Debug)]
@@ -21,6 +22,7 @@ impl Fixture {
     }
 
     pub(crate) fn in_memory(n: usize) -> Self {
+        raise_descriptor_limit();
         Self::Memory((0..n).map(|_| Node::in_memory()).collect())
     }
 

@@ -13,6 +13,7 @@ mod rng;
 pub(crate) mod self_signed;
 mod server;
 mod server_process;
+pub(crate) mod shared_process;
 mod starvation;
 mod stub;
 mod trace;
@@ -31,10 +32,10 @@ pub(crate) use rng::Rng;
 pub(crate) use server::Server;
 pub(crate) use starvation::assert_no_manager_starves;
 pub(crate) use stub::{Stub, StubReply};
-pub(crate) use trace::{Record, Trace};
+pub(crate) use trace::{Record, Trace, set_thread_subscriber};
 pub(crate) use wait::{
     LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin,
-    wait_until_all_reply, with_frozen_clock, with_timeout,
+    wait_until_all_reply, with_timeout,
 };
 
 /// Runs each async test function against one server, three servers, one in-memory node and three in-memory nodes.

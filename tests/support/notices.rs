@@ -70,6 +70,6 @@ pub(crate) async fn without_timers<F: Future>(future: F) -> F::Output {
     tokio::select! {
         biased;
         output = with_frozen_clock(future) => output,
-        _ = timed_out => panic!("no progress without timers; a release notice may be missing"),
+        _ = timed_out => panic!("no progress without timers; a release notice or a reply may be missing"),
     }
 }

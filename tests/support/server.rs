@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
 
 use super::server_process::{self, SENTINEL, ServerProcess, connect};
+use super::shared_process::raise_descriptor_limit;
 use super::wait::MAX_WAIT;
 
 /// One server on a free loopback port, without persistence, killed when dropped.
@@ -28,6 +29,7 @@ impl Server {
     /// Starts a server with extra arguments. In `args`, `{dir}` stands for the server's directory and `{tls port}` for
     /// its [`tls_port`](Self::tls_port).
     pub(crate) fn start_with(args: &[&str]) -> Self {
+        raise_descriptor_limit();
         let process =
             ServerProcess::start(Self::binary, args).unwrap_or_else(|error| panic!("{error}"));
         Self { process, admin: Mutex::new(None) }

@@ -2,18 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record as Values};
-use tracing::{Event, Subscriber};
+use tracing::subscriber::DefaultGuard;
+use tracing::{Dispatch, Event, Subscriber};
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry;
+
+/// Sets the subscriber of this thread until the guard is dropped.
+///
+/// `tracing` caches for the whole process whether a callsite is enabled. While only one subscriber exists, it takes that
+/// from the first thread to reach the callsite, which may be another test's. A second subscriber makes it check them all.
+pub(crate) fn set_thread_subscriber(subscriber: impl Subscriber + Send + Sync) -> DefaultGuard {
+    static SECOND: OnceLock<Dispatch> = OnceLock::new();
+    SECOND.get_or_init(|| Dispatch::new(registry().with(LevelFilter::OFF)));
+    tracing::subscriber::set_default(subscriber)
+}
 
 /// Records all spans and events on this thread until it is dropped.
 pub(crate) struct Trace {
     records: Arc<Mutex<Vec<Record>>>,
-    _default: tracing::subscriber::DefaultGuard,
+    _default: DefaultGuard,
 }
 
 /// One span or event and its fields.
@@ -30,7 +42,7 @@ impl Trace {
         let records = Arc::default();
         let layer = Capture(Arc::clone(&records));
         let subscriber = registry().with(layer);
-        let default = tracing::subscriber::set_default(subscriber);
+        let default = set_thread_subscriber(subscriber);
         Self { records, _default: default }
     }
 

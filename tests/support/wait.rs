@@ -39,7 +39,8 @@ pub(crate) async fn advance_clock(duration: Duration) {
 }
 
 /// Awaits `future` while tokio's clock stands still, so that no timeout of the crate elapses on a slow machine.
-pub(crate) async fn with_frozen_clock<F: Future>(future: F) -> F::Output {
+/// It has no deadline, so tests use `without_timers`.
+pub(super) async fn with_frozen_clock<F: Future>(future: F) -> F::Output {
     // A paused clock does not auto-advance while a blocking task runs.
     let (_done, wait_until_done) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || wait_until_done.recv());

@@ -7,7 +7,7 @@ use futures_util::future::join;
 use redlatch::{LockManager, Node, Once, OwnerToken, Retry, deadpool_redis};
 
 use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, spin, with_frozen_clock, with_timeout,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, with_timeout, without_timers,
 };
 
 /// Awaits `request`, and closes all connections once the servers have granted it, before their replies arrive.
@@ -127,12 +127,7 @@ async fn failed_connect_is_not_retried() {
     closes_in_handshake.disconnect_on("CLIENT");
     for url in [dead.url(), closes_in_handshake.url()] {
         let manager = LockManager::single(url).build().unwrap();
-        let attempt = async {
-            tokio::select! {
-                result = manager.lock("k").try_acquire() => result,
-                () = spin(MAX_WAIT) => panic!("the request waits for a retry"),
-            }
-        };
-        assert!(with_frozen_clock(attempt).await.unwrap_err().is_unavailable());
+        let attempt = manager.lock("k").try_acquire();
+        assert!(without_timers(attempt).await.unwrap_err().is_unavailable());
     }
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, millis, spin, with_frozen_clock, with_timeout,
-};
+use crate::support::{Fixture, LONG_TTL, Proxy, eventually, millis, with_timeout, without_timers};
 
 const NODE_TIMEOUT: Duration = millis(500);
 
@@ -45,13 +43,7 @@ async fn connect_to_silent_node_delays_no_quorum() {
         // A ping needs every node.
         assert!(manager.ping().await[2].round_trip().is_err());
     };
-    with_frozen_clock(async {
-        tokio::select! {
-            () = requests => {}
-            () = spin(MAX_WAIT) => panic!("a request waits for the silent node"),
-        }
-    })
-    .await;
+    without_timers(requests).await;
 }
 
 /// No request follows the first, so only its connect can open the second connection.
@@ -78,5 +70,5 @@ async fn request_waits_for_overdue_first_connects_of_quorum() {
     }
     let resume = async { proxies.iter().for_each(Proxy::resume_replies) };
     let request = async { tokio::join!(biased; manager.lock("k").try_acquire(), resume).0 };
-    drop(with_frozen_clock(request).await.unwrap());
+    drop(without_timers(request).await.unwrap());
 }

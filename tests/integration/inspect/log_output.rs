@@ -12,7 +12,7 @@ use tracing::subscriber::DefaultGuard;
 use tracing::{Instrument, Level};
 use tracing_subscriber::fmt::format::FmtSpan;
 
-use crate::support::{LONG_TTL, MAX_WAIT, Server, millis, secs};
+use crate::support::{LONG_TTL, MAX_WAIT, Server, millis, secs, set_thread_subscriber};
 
 /// The output of the stock subscriber on this thread, without timestamps.
 #[derive(Clone, Default)]
@@ -25,7 +25,7 @@ impl Output {
         let builder = tracing_subscriber::fmt().with_max_level(level).with_span_events(span_events);
         let subscriber =
             builder.without_time().with_ansi(false).with_writer(move || writer.clone());
-        (output, tracing::subscriber::set_default(subscriber.finish()))
+        (output, set_thread_subscriber(subscriber.finish()))
     }
 
     fn lines(&self) -> Vec<String> {

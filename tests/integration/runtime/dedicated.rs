@@ -6,6 +6,8 @@ use redlatch::{LockGuard, LockManager, LockRequest, LossReason};
 use tokio::time::Instant;
 
 use super::runtimes::{runtime, threaded};
+#[cfg(target_os = "linux")]
+use crate::support::shared_process::in_own_process;
 use crate::support::{
     Events, Fixture, MAX_WAIT, Server, block_on_without_runtime, everywhere_outside, millis, secs,
     with_timeout,
@@ -191,34 +193,29 @@ fn loss_is_reported_while_server_is_paused() {
     fixture.servers()[0].resume();
 }
 
-/// Runs in a child process, because other tests in this process start dedicated threads too.
-#[cfg(target_os = "linux")]
-#[test]
-fn each_manager_starts_one_thread_and_stops_it() {
-    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", "runtime::dedicated::count_threads_in_child_process", "--ignored"]);
-    assert!(child.status().unwrap().success());
-}
-
 /// Each new manager starts one thread, which exits once the manager and all its guards are dropped.
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "run in a child process by each_manager_starts_one_thread_and_stops_it"]
-fn count_threads_in_child_process() {
-    let fixture = Fixture::with_servers(1);
-    assert_eq!(threads(), 0);
-    for _ in 0..5 {
-        let builder = fixture.builder().dedicated_runtime();
-        let manager = builder.build().unwrap();
-        assert_eq!(threads(), 0, "no thread starts before the first use");
-        let guards: Vec<_> = (0..3).map(|_| runtime().block_on(take_any(&manager))).collect();
-        assert_eq!(threads(), 1);
-        drop(manager);
-        assert_eq!(threads(), 1, "live guards keep the thread running");
-        drop(guards);
-        block_until("the thread ends", || threads() == 0);
-        assert!(fixture.lock_keys().is_empty(), "the thread releases every lock before it exits");
-    }
+fn each_manager_starts_one_thread_and_stops_it() {
+    in_own_process(|| {
+        let fixture = Fixture::with_servers(1);
+        assert_eq!(threads(), 0);
+        for _ in 0..5 {
+            let builder = fixture.builder().dedicated_runtime();
+            let manager = builder.build().unwrap();
+            assert_eq!(threads(), 0, "no thread starts before the first use");
+            let guards: Vec<_> = (0..3).map(|_| runtime().block_on(take_any(&manager))).collect();
+            assert_eq!(threads(), 1);
+            drop(manager);
+            assert_eq!(threads(), 1, "live guards keep the thread running");
+            drop(guards);
+            block_until("the thread ends", || threads() == 0);
+            assert!(
+                fixture.lock_keys().is_empty(),
+                "the thread releases every lock before it exits"
+            );
+        }
+    });
 }
 
 #[cfg(target_os = "linux")]

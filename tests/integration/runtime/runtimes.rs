@@ -10,6 +10,8 @@ use futures_util::future::{join, join_all};
 use redlatch::{Error, LockGuard, LockManager, LockRequest, LockTicket, Retry};
 use tokio::runtime::{Builder, Runtime};
 
+#[cfg(target_os = "linux")]
+use crate::support::shared_process::in_own_process;
 use crate::support::{
     Events, Fixture, MAX_WAIT, Proxy, Record, Trace, advance_clock, block_on_without_runtime,
     eventually, everywhere, everywhere_outside, millis, poll_times, secs, with_timeout,
@@ -440,17 +442,23 @@ fn observer_resubscribes_after_subscriber_runtime_shuts_down() {
 #[cfg(target_os = "linux")]
 #[test]
 fn finished_runtimes_leak_no_file_descriptors() {
-    let manager = LockManager::in_memory();
-    let first = threaded();
-    first.block_on(assert_lock_lifecycle(&manager, "k"));
-    let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
-    let before = open();
-    for _ in 0..50 {
-        runtime().block_on(assert_lock_lifecycle(&manager, "k"));
-    }
-    // The margin allows for the descriptors that reading the directory needs.
-    assert!(open() <= before + 5, "{before} descriptors were open before, and {} are now", open());
-    first.block_on(assert_lock_lifecycle(&manager, "k"));
+    in_own_process(|| {
+        let manager = LockManager::in_memory();
+        let first = threaded();
+        first.block_on(assert_lock_lifecycle(&manager, "k"));
+        let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+        let before = open();
+        for _ in 0..50 {
+            runtime().block_on(assert_lock_lifecycle(&manager, "k"));
+        }
+        // The margin allows for the descriptors that reading the directory needs.
+        assert!(
+            open() <= before + 5,
+            "{before} descriptors were open before, and {} are now",
+            open()
+        );
+        first.block_on(assert_lock_lifecycle(&manager, "k"));
+    });
 }
 
 #[test]

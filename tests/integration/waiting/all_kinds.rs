@@ -7,9 +7,7 @@ use redlatch::{LockAnyRequest, LockManager, Node, Retry};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{
-    Fixture, Server, eventually, millis, secs, with_frozen_clock, with_timeout, without_timers,
-};
+use crate::support::{Fixture, Server, eventually, millis, secs, with_timeout, without_timers};
 
 #[tokio::test(start_paused = true)]
 async fn queued_readers_enter_together_in_memory() {
@@ -142,7 +140,7 @@ async fn short_wait_for_permit_sends_no_more_commands_in_large_group() {
     let keys = (0..1_024).map(|index| format!("k#{index}"));
     let mut held = manager.lock_all(keys).try_acquire().await.unwrap().into_guards();
     server.reset_calls();
-    with_frozen_clock(async {
+    without_timers(async {
         let release = async {
             // A waiter subscribes after its first search.
             while server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k#0}:released"]).1 == 0 {
