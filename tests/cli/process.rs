@@ -85,15 +85,18 @@ impl Running {
 
     /// Waits for a line on stderr that contains `text`, and returns it.
     pub(crate) async fn wait_for_stderr(&mut self, text: &str) -> String {
-        loop {
-            let line = with_timeout(self.err.next_line()).await.expect("stderr is readable");
-            let line =
-                line.unwrap_or_else(|| panic!("{text:?} is not in {:#?}", self.stderr_lines));
-            self.stderr_lines.push(line.clone());
-            if line.contains(text) {
-                return line;
+        with_timeout(async {
+            loop {
+                let line = self.err.next_line().await.expect("stderr is readable");
+                let line =
+                    line.unwrap_or_else(|| panic!("{text:?} is not in {:#?}", self.stderr_lines));
+                self.stderr_lines.push(line.clone());
+                if line.contains(text) {
+                    return line;
+                }
             }
-        }
+        })
+        .await
     }
 
     /// Waits for the next line on stdout.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::{select, time::sleep};
 
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually, millis};
+use crate::support::{Server, eventually, millis, with_timeout};
 #[cfg(target_os = "linux")]
 use crate::terminal::Session;
 use crate::workdir::WorkDir;
@@ -69,12 +69,15 @@ async fn inspect_json(servers: &[Server]) -> Value {
 
 /// Returns the next line of `watch` that does not report a renewal.
 async fn next_change(watch: &mut Running) -> String {
-    loop {
-        let line = watch.next_stdout_line().await;
-        if !line.contains("renewed:") && !line.contains(r#""event":"renewed""#) {
-            return line;
+    with_timeout(async {
+        loop {
+            let line = watch.next_stdout_line().await;
+            if !line.contains("renewed:") && !line.contains(r#""event":"renewed""#) {
+                return line;
+            }
         }
-    }
+    })
+    .await
 }
 
 #[tokio::test]
@@ -252,13 +255,16 @@ async fn watch_reports_new_last_ending_reader_as_renewal() {
         let parse = |line: String| serde_json::from_str::<Value>(&line).unwrap();
         assert_eq!(reader_names(&parse(watch.next_stdout_line().await)), ["bert", "anna"]);
         store_readers(&servers, &secret, &[("bert", 900), ("anna", 1_200)]);
-        loop {
-            let event = parse(watch.next_stdout_line().await);
-            assert_eq!(event["event"], "renewed", "{event}");
-            if event["held_by"] == "anna" {
-                break;
+        with_timeout(async {
+            loop {
+                let event = parse(watch.next_stdout_line().await);
+                assert_eq!(event["event"], "renewed", "{event}");
+                if event["held_by"] == "anna" {
+                    break;
+                }
             }
-        }
+        })
+        .await;
         store_readers(&servers, &secret, &[("cleo", 900), ("anna", 1_200)]);
         let mut changes = Vec::new();
         // A poll between the writes to two servers may see the two changes separately.

@@ -239,9 +239,12 @@ async fn waiting_line_is_updated_in_place() {
         let times = seen.split("(waited ").skip(1).filter_map(|rest| rest.split_once(')'));
         times.map(|(time, _)| time.to_owned()).collect()
     };
-    while times(&session.seen).len() < 3 {
-        session.read_more().await;
-    }
+    with_timeout(async {
+        while times(&session.seen).len() < 3 {
+            session.read_more().await;
+        }
+    })
+    .await;
     assert!(!session.seen.contains('\n'), "expected a single line: {:?}", session.seen);
     server.command(&["SET", "k", "somebody", "PX", "600000"]);
     session.wait_for_output("held by somebody").await;

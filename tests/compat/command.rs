@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::process::{Running, redlatch};
-use crate::support::{Server, with_timeout};
+use crate::support::{Server, eventually, with_timeout};
 
 /// A command line, its expected exit code, and a substring of its expected stdout.
 type Line = (&'static str, i32, &'static str);
@@ -143,9 +143,7 @@ async fn assert_compatible(lines: &[Line]) {
     std::fs::write(home.path().join("page"), "no program").unwrap();
     servers[0].create_user("tool", "hunter2", &["~*", "&*", "+@all"]);
     let holder = Running::start(&mut redlatch(&servers[..1], &["run", "held", "sleep", "600"]));
-    while servers[0].get("held").is_none() {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    eventually("the lock is held", async || servers[0].get("held").is_some()).await;
     let mut mismatches = Vec::new();
     for (line, code, part) in lines {
         let output = with_timeout(shell(line, &servers, home.path()).output()).await.unwrap();

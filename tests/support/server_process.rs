@@ -120,13 +120,15 @@ pub(crate) const fn tls_port(port: u16) -> u16 {
 /// The next free port: below the ephemeral range, and from a different starting point in each process.
 pub(crate) fn next_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let seed = u64::from(std::process::id()) * 61;
         let step = u64::from(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = 10_000 + (seed + step) % 22_000;
         let port = u16::try_from(port).expect("ports fit");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
+        match TcpListener::bind(("127.0.0.1", port)) {
+            Ok(_) => return port,
+            Err(error) => assert!(Instant::now() < deadline, "cannot bind any port: {error}"),
         }
     }
 }

@@ -262,7 +262,9 @@ fn caller_times_out_request_when_driver_is_stalled() {
     let (connection, _server) = idle_runtime.block_on(async { connection(1 << 10) });
     active_runtime.block_on(async {
         let mut call = get(&connection, &[1]);
+        let start = Instant::now();
         while (&mut call).now_or_never().is_none() {
+            assert!(start.elapsed() < Duration::from_secs(30), "the request does not time out");
             sleep(NODE_TIMEOUT / 4).await;
             connection.time_out_if_driver_stalled();
         }

@@ -372,7 +372,7 @@ async fn crashed_leader_is_replaced_within_ttl() {
     // Simulate a killed process: the lock is neither renewed nor released.
     dead.forget();
     let seen = loop {
-        match watch.changed().await.unwrap() {
+        match next(&mut watch).await {
             Some(leader) if leader != first => break Instant::now(),
             _ => {}
         }

@@ -62,13 +62,16 @@ async fn partitioned_paused_or_killed_leader_is_replaced(fixture: Fixture) {
 
 /// Waits for a named leader other than `old`, and appends every reported term to `terms`.
 async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Option<&str>) -> Leader {
-    loop {
-        let Some(leader) = with_timeout(watch.changed()).await.unwrap() else { continue };
-        terms.push(leader.term());
-        if leader.name().is_some() && leader.name() != old {
-            return leader;
+    with_timeout(async {
+        loop {
+            let Some(leader) = watch.changed().await.unwrap() else { continue };
+            terms.push(leader.term());
+            if leader.name().is_some() && leader.name() != old {
+                return leader;
+            }
         }
-    }
+    })
+    .await
 }
 
 /// A candidate process, with its own proxies in front of the servers.

@@ -110,9 +110,7 @@ async fn semaphore_holders_never_exceed_permits(fixture: Fixture) {
             });
         }
     }
-    while let Some(task) = tasks.join_next().await {
-        task.unwrap();
-    }
+    with_timeout(tasks.join_all()).await;
     assert!(peak.load(Ordering::SeqCst) <= PERMITS);
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use redlatch::{Error, LossReason, OwnerToken};
 
-use crate::support::{Fixture, Server, everywhere, millis, secs, with_timeout};
+use crate::support::{Fixture, MAX_WAIT, Server, everywhere, millis, secs, with_timeout};
 
 everywhere!(
     run_returns_work_output,
@@ -95,7 +95,9 @@ async fn run_drops_output_when_lock_is_lost(fixture: Fixture) {
     let value = Arc::new(());
     let dropped = Arc::downgrade(&value);
     let run = fixture.manager().lock("k").ttl(millis(200)).run(async move |guard| {
+        let start = std::time::Instant::now();
         while guard.is_valid() {
+            assert!(start.elapsed() < MAX_WAIT, "the lock does not expire");
             std::thread::sleep(millis(5));
         }
         value

@@ -95,6 +95,7 @@ async fn cancelled_acquire_or_extend_keeps_existing_lock(fixture: Fixture) {
     fixture.wait_until_set("k").await;
     // Cancel the call after one more poll each time, until it completes.
     for polls in 0.. {
+        assert!(polls < 1000, "the call never completes");
         let request = manager.lock("k").owner(owner()).acquire_or_extend();
         let outcome = poll_times(polls, request).await;
         // A release that the cancellation started would reach the nodes before these commands do.
@@ -115,10 +116,13 @@ async fn acquire_or_extend_cancelled_after_its_extend_keeps_existing_lock() {
     let guard = manager.lock("k").owner(owner()).ttl(secs(600)).await.unwrap();
     let mut join = Box::pin(manager.lock("k").owner(owner()).ttl(secs(6000)).acquire_or_extend());
     // After each poll, the other lock waits until the server has run everything that the poll sent.
-    while !fixture.pttl_exceeds("k", secs(600)) {
-        assert!(futures_util::FutureExt::now_or_never(join.as_mut()).is_none());
-        manager.lock("other").await.unwrap().release().await.unwrap();
-    }
+    with_timeout(async {
+        while !fixture.pttl_exceeds("k", secs(600)) {
+            assert!(futures_util::FutureExt::now_or_never(join.as_mut()).is_none());
+            manager.lock("other").await.unwrap().release().await.unwrap();
+        }
+    })
+    .await;
     drop(join);
     guard.try_extend(secs(600)).await.unwrap();
 }

@@ -76,12 +76,15 @@ async fn waiter_probes_one_node_first_after_release_notice() {
     // even without a notice.
     let scripts_when_idle = async || {
         let (mut last_count, mut since) = (scripts(), Instant::now());
-        while since.elapsed() < millis(1_200) {
-            sleep(millis(20)).await;
-            if scripts() != last_count {
-                (last_count, since) = (scripts(), Instant::now());
+        with_timeout(async {
+            while since.elapsed() < millis(1_200) {
+                sleep(millis(20)).await;
+                if scripts() != last_count {
+                    (last_count, since) = (scripts(), Instant::now());
+                }
             }
-        }
+        })
+        .await;
         last_count
     };
     let mut token = guard.fencing_token().get();

@@ -450,10 +450,15 @@ async fn assert_locks_work_when_proxy_disconnects_on(command: &'static str) {
     let manager = LockManager::single(proxy.url()).build().unwrap();
     let waiter = tokio::spawn(manager.lock("k").ttl(secs(600)).acquire());
     let mut failures = 0;
-    while proxy.accepted() < 8 {
-        let other = with_timeout(manager.lock("other").try_acquire()).await;
-        failures += usize::from(other.is_err_and(|error| error.is_unavailable()));
-    }
+    with_timeout(async {
+        while proxy.accepted() < 8 {
+            let other = manager.lock("other").try_acquire().await;
+            // A request that fails at once does not yield, and the timeout could not elapse.
+            tokio::task::yield_now().await;
+            failures += usize::from(other.is_err_and(|error| error.is_unavailable()));
+        }
+    })
+    .await;
     assert_eq!(failures, 0);
     guard.release().await.unwrap();
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();

@@ -47,11 +47,13 @@ impl Server {
         let mut process =
             Process(command.current_dir(&directory).stdout(Stdio::null()).spawn().unwrap());
         let client = redis::Client::open(format!("redis+unix://{}", socket.display())).unwrap();
+        let start = tokio::time::Instant::now();
         loop {
             if let Ok(connection) = client.get_connection() {
                 return Self { connection, _process: process, _directory: directory };
             }
             assert_eq!(process.0.try_wait().unwrap(), None, "the server has exited");
+            assert!(start.elapsed() < Duration::from_secs(30), "the server does not start");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
