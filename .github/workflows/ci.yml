@@ -30,6 +30,19 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run --full
 
+  cargo-test:
+    name: Without nextest, and with few file descriptors
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: Swatinem/rust-cache@v2
+      - env: { RUST_TEST_THREADS: 10 }
+        run: |
+          ulimit -Sn 256 # the default of macOS
+          ./scripts/test
+
   root:
     name: Stopping a job, as root
     runs-on: ubuntu-latest
