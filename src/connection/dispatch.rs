@@ -297,8 +297,8 @@ fn retire_if_demoted_or_logged_out(pipeline: &mut Pipeline, replies: &mut [Reply
     true
 }
 
-/// Retires a cluster connection after `CLUSTERDOWN`. After other errors redis-rs finds the new master itself. But it does
-/// not refresh its slots after this one, which a server that was removed from the cluster returns for as long as it runs.
+/// Retires a cluster connection after `CLUSTERDOWN`. redis-rs does not refresh its slots after this error, which a server
+/// that was removed from the cluster returns for as long as it runs.
 fn retire_if_slot_is_not_served(pipeline: &mut Pipeline, replies: &[Reply]) {
     let mut failures = replies.iter().filter_map(|reply| reply.as_ref().err());
     if let Some(cause) = failures.find(|failure| has_code(failure, &["CLUSTERDOWN"])) {

@@ -14,13 +14,13 @@ use std::{
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::Cmd;
 use smallvec::SmallVec;
-use tokio::task::unconstrained;
+use tokio::{sync::Notify, task::unconstrained};
 
 use super::{
     Shared,
     context::Deferred,
     established::{Connection, WriteMode},
-    pipeline::Pipeline,
+    pipeline::{FailureScope, Pipeline},
     queue::ReplyMismatch,
     request::{OutgoingRequest, Replies},
     timeouts::RequestTimer,
@@ -46,6 +46,8 @@ pub(super) struct RedisRsDriver {
     calls: Calls,
     timer: RequestTimer,
     deferred: Deferred,
+    /// Notified while a request that has timed out is unanswered. The timer wakes the driver once per node timeout then.
+    overdue: Arc<Notify>,
 }
 
 /// A redis-rs call, which yields the request's sequence number and its replies.
@@ -101,11 +103,24 @@ impl RedisRsDriver {
         let calls = Calls::default();
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
-        Self { shared, connection, transport, max_in_flight, calls, timer, deferred }
+        let overdue = Arc::default();
+        Self { shared, connection, transport, max_in_flight, calls, timer, deferred, overdue }
     }
 
-    /// Runs until the connection is no longer needed, or a reply does not match its request.
+    /// Runs until the connection is no longer needed, or a reply does not match its request. Retires a cluster
+    /// connection if a request has timed out and the masters have changed.
     pub(super) async fn run(mut self) {
+        let node_timeout = self.connection.context.node_timeout;
+        let overdue = self.overdue.clone();
+        let failover = self.transport.clone().masters_changed(&overdue, node_timeout);
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| self.poll(cx)) => return,
+            () = failover => {}
+        }
+        lock(&self.connection.pipeline)
+            .retire(FailureScope::Shard, &Failure::TimedOut(node_timeout));
+        // Commands in flight still need their replies, or their undo.
         poll_fn(|cx| self.poll(cx)).await;
     }
 
@@ -139,6 +154,9 @@ impl RedisRsDriver {
             let new_calls = self.start_calls(&mut pipeline);
             if new_calls.is_empty() {
                 self.timer.check(&connection, &mut pipeline, cx, &mut self.deferred);
+                if pipeline.status.is_open() && pipeline.queue.timed_out_count() > 0 {
+                    self.overdue.notify_one();
+                }
                 pipeline.driver_waker = Some(cx.waker().clone());
                 return Ok(if pipeline.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }

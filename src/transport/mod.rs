@@ -9,6 +9,8 @@ pub(crate) mod auth;
 mod certificate_files;
 #[cfg(feature = "cluster")]
 mod cluster;
+#[cfg(feature = "cluster")]
+mod cluster_masters;
 pub(crate) mod credentials;
 pub(crate) mod diagnose;
 mod dns;

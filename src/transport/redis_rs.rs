@@ -16,6 +16,8 @@
 //!   unless it refreshes its slots, and the kernel may still deliver the command. So the crate keeps the connection open
 //!   (`Retention` in `connection/pipeline.rs`).
 //! - A cluster client does not refresh its slots after `CLUSTERDOWN`. The crate replaces the connection.
+//! - Nor does it refresh them after a timeout. While such a request is unanswered, the crate queries the masters, and replaces
+//!   the connection if they have changed (`cluster_masters.rs`).
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
 //!   (`GatedResolver` in `cluster.rs`).
@@ -33,6 +35,7 @@ use redis::{
     cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr},
 };
 use smallvec::smallvec;
+use tokio::sync::Notify;
 
 use super::handshake::NativeStream;
 #[cfg(test)]
@@ -172,6 +175,17 @@ impl RedisRsConnection {
         #[cfg(not(feature = "cluster"))]
         let _ = (key, node_timeout);
         self.send(cmds).await
+    }
+
+    /// Completes if this is a cluster connection whose masters have changed. Checks that when `overdue` is notified.
+    pub(crate) async fn masters_changed(self, overdue: &Notify, node_timeout: Duration) {
+        #[cfg(feature = "cluster")]
+        if let Self::Cluster(cluster) = self {
+            return super::cluster_masters::wait_for_change(cluster, overdue, node_timeout).await;
+        }
+        #[cfg(not(feature = "cluster"))]
+        let _ = (overdue, node_timeout);
+        std::future::pending().await
     }
 
     /// Sends one command. It enters the redis-rs queue when the future is first polled.

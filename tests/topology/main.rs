@@ -38,6 +38,7 @@ mod renewed_certificates;
 mod resharding;
 mod sentinel;
 mod sentinel_fixture;
+mod silent_master;
 mod standalone;
 #[cfg(feature = "cli")]
 mod tls;

@@ -1,0 +1,104 @@
+//! A cluster master that stops replying while the manager keeps getting replies from another shard.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use redlatch::{LockGuard, LockManager, Node};
+use tokio::time::sleep;
+
+use crate::cluster_fixture::{Cluster, replication_info};
+use crate::support::{Events, LONG_TTL, Server, eventually, millis, secs, with_timeout};
+
+const NODE_TIMEOUT: Duration = secs(1);
+/// With three masters, the second serves this key and the first serves [`OTHER_KEY`].
+const KEY: &str = "k";
+const OTHER_KEY: &str = "b";
+
+#[tokio::test]
+async fn renewal_follows_failover_beside_traffic_on_other_shard() {
+    let cluster = Cluster::with_replicas(3);
+    assert_renewal_follows_failover(&cluster, cluster.node()).await;
+}
+
+#[tokio::test]
+async fn renewal_through_pool_follows_failover_beside_traffic_on_other_shard() {
+    let cluster = Cluster::with_replicas(3);
+    assert_renewal_follows_failover(&cluster, cluster.pool().into()).await;
+}
+
+async fn assert_renewal_follows_failover(cluster: &Cluster, node: Node) {
+    let (manager, guard, events) = hold_renewed_lock(node).await;
+    let master = cluster.master_for(KEY);
+    let replica = cluster.replica_of(master);
+    eventually("the lock is replicated", async || replica.lock_keys() == [KEY]).await;
+    beside_traffic(&manager, async {
+        master.pause();
+        eventually("the replica takes over", async || {
+            replication_info(replica, "role") == "master"
+        })
+        .await;
+        events.wait_for_renewals(2).await;
+    })
+    .await;
+    assert!(guard.is_valid(), "{:?}", events.all());
+    with_timeout(guard.release()).await.unwrap();
+    assert_eq!(replica.get(KEY), None);
+}
+
+#[tokio::test]
+async fn timed_out_renewal_causes_no_reconnect_if_masters_are_unchanged() {
+    let cluster = Cluster::with_masters(3);
+    let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
+    let [first, master, third] = &cluster.servers[..] else { panic!("there are three servers") };
+    let checks = || cluster_commands(first) + cluster_commands(third);
+    let (accepted, checks_before) = (first.accepted(), checks());
+    beside_traffic(&manager, async {
+        master.pause();
+        eventually("a renewal times out", async || events.failures() > 0).await;
+        eventually("the masters are checked twice", async || checks() >= checks_before + 2).await;
+        master.resume();
+        events.wait_for_renewals(2).await;
+    })
+    .await;
+    assert_eq!(first.accepted(), accepted);
+    with_timeout(guard.release()).await.unwrap();
+}
+
+#[tokio::test]
+async fn healthy_cluster_is_not_polled_for_its_masters() {
+    let cluster = Cluster::with_masters(3);
+    let (_manager, _guard, events) = hold_renewed_lock(cluster.node()).await;
+    cluster.servers.iter().for_each(Server::reset_calls);
+    // These take three node timeouts.
+    events.wait_for_renewals(30).await;
+    let checks: u64 = cluster.servers.iter().map(cluster_commands).sum();
+    assert!(checks == 0 || events.failures() > 0, "{checks} checks without a timeout");
+}
+
+async fn hold_renewed_lock(node: Node) -> (LockManager, LockGuard, Events) {
+    let builder = LockManager::single(node).node_timeout(NODE_TIMEOUT).release_timeout(secs(10));
+    let (manager, events) = (builder.ttl(LONG_TTL).build().unwrap(), Events::default());
+    let request = manager.lock(KEY).auto_renew_every(NODE_TIMEOUT / 10);
+    let guard = with_timeout(request.on_renewal(events.callback()).acquire()).await.unwrap();
+    events.wait_for_renewals(2).await;
+    (manager, guard, events)
+}
+
+/// Runs `steps` while `manager` takes locks on another shard, whose replies reset the count of consecutive timeouts.
+async fn beside_traffic(manager: &LockManager, steps: impl Future<Output = ()>) {
+    let traffic = async || -> Infallible {
+        loop {
+            drop(manager.lock(OTHER_KEY).try_acquire().await);
+            sleep(millis(20)).await;
+        }
+    };
+    tokio::select! {
+        () = steps => {}
+        never = traffic() => match never {},
+    }
+}
+
+/// Counts the calls of `CLUSTER SLOTS`. Redis 6.2 counts all subcommands together.
+fn cluster_commands(server: &Server) -> u64 {
+    server.calls("cluster|slots") + server.calls("cluster")
+}
