@@ -75,6 +75,7 @@ macro_rules! link_definitions {
             "[run]: crate::guide::using#work-under-a-lock\n",
             "[sentinel]: crate::guide::configuration#cluster-and-sentinel\n",
             "[settings]: crate::guide::operations#settings-of-the-servers\n",
+            "[several jobs]: crate::guide::cron#several-jobs\n",
             "[shared]: crate::guide::using#shared-locks\n",
             "[shutdown]: crate::guide::operations#shutting-down-a-service\n",
             "[sql]: crate::guide::correctness#sql\n",

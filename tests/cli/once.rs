@@ -209,11 +209,12 @@ async fn expiry_after_success_is_not_reported_as_lost_lock() {
 }
 
 #[tokio::test]
-async fn exit_0_after_term_or_int_is_not_marked_as_done() {
-    for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, false), (Signal::USR1, true)] {
+async fn exit_0_after_term_int_or_quit_is_not_marked_as_done() {
+    for (signal, is_done) in
+        [(Signal::TERM, false), (Signal::INT, false), (Signal::QUIT, false), (Signal::USR1, true)]
+    {
         let (servers, workdir) = ([Server::start()], WorkDir::new());
-        let script =
-            "trap 'exit 0' TERM INT USR1; echo up > up; while test -e up; do sleep 0.02; done";
+        let script = "ulimit -c 0; trap 'exit 0' TERM INT QUIT USR1; echo up > up; while test -e up; do sleep 0.02; done";
         let mut command =
             redlatch(&servers, &["-q", "run", "--once", "1h", "k", "sh", "-c", script]);
         let running = Running::start(workdir.apply_to(&mut command));
@@ -230,6 +231,20 @@ async fn exit_0_after_term_or_int_is_not_marked_as_done() {
     }
 }
 
+/// A service manager can signal both processes, so that the job ends before redlatch has forwarded anything.
+#[tokio::test]
+async fn exit_0_with_pending_quit_is_not_marked_as_done() {
+    let servers = [Server::start()];
+    // `cat` ends when the main process exits, so redlatch continues with both events pending.
+    let script = "mkfifo pipe; (cat pipe; kill -CONT $PPID) & exec 3> pipe
+                  kill -STOP $PPID; kill -QUIT $PPID";
+    let workdir = WorkDir::new();
+    let mut command = redlatch(&servers, &["run", "--once", "1h", "k", "sh", "-c", script]);
+    let finished = Running::start(workdir.apply_to(&mut command)).finish().await;
+    finished.assert_code(0).assert_stderr("interrupted by signal 3");
+    assert_eq!(servers[0].get("k"), None);
+}
+
 #[tokio::test]
 async fn skip_for_nearly_expired_mark_warns_even_with_quiet() {
     let servers = [Server::start()];
@@ -244,6 +259,23 @@ async fn skip_for_nearly_expired_mark_warns_even_with_quiet() {
     assert_eq!(skipped.out, "");
     let skipped = run_with("--json").await;
     skipped.assert_stderr(r#"{"event":"done""#).assert_stderr(r#"{"event":"warning""#);
+}
+
+#[tokio::test]
+async fn skip_for_mark_longer_than_once_warns_even_with_quiet() {
+    let servers = [Server::start()];
+    let run_once =
+        async |time| run_on(&servers, &["-q", "run", "--once", time, "k", "echo", "ran"]).await;
+    run_once("12h").await.assert_stdout("ran\n");
+    for shorter in ["7m", "11h 58m"] {
+        let skipped = run_once(shorter).await;
+        skipped.assert_code(0).assert_stderr(&format!("longer than --once {shorter}"));
+        assert_eq!(skipped.out, "");
+    }
+    run_once("12h").await.assert_code(0).assert_silent();
+    // As if the server's clock had been set back by four seconds.
+    servers[0].command(&["EXPIRE", "k", "43204"]);
+    run_once("12h").await.assert_code(0).assert_silent();
 }
 
 #[tokio::test]

@@ -113,7 +113,10 @@ pub(crate) struct Run {
     ///
     /// If it has, redlatch exits with 0 immediately. If it is running elsewhere, the exit code is 75, unless --wait
     /// sets a time to wait for it. A command that fails may run again. So may a command to which redlatch forwarded
-    /// TERM or INT, even if it exits with 0.
+    /// TERM, INT or QUIT, even if it exits with 0.
+    ///
+    /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the time that
+    /// the successful run specified. redlatch warns if it skips a run because of a mark that lasts longer than this time.
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
     /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. redlatch

@@ -92,7 +92,7 @@ pub(crate) enum Event {
     NotReleased { key: String, message: String },
     /// The command succeeded under `--once`, but the servers did not confirm that the key is marked as done.
     NotRemembered { key: String, message: String },
-    /// The command exited with 0, but TERM or INT interrupted the job, which `--once` does not count as success.
+    /// The command exited with 0, but TERM, INT or QUIT interrupted the job, which `--once` does not count as success.
     NotDone { key: String, signal: i32 },
     /// The lock was lost before the command ended.
     Unprotected { key: String },

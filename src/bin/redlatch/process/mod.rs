@@ -87,13 +87,16 @@ struct Supervisor<'a> {
     exited_with_zero: bool,
     /// The last TERM or INT that redlatch received.
     interrupted_by: Option<Signal>,
+    /// Whether redlatch received QUIT while the main process was running. Some services shut down with 0 on that signal.
+    has_received_quit: bool,
     /// Whether a signal was forwarded to the job. TTIN and TTOU do not count, because the terminal sends them too.
     was_signalled: bool,
     /// Whether TTIN or TTOU was forwarded since the main process last stopped.
     may_have_suspended: bool,
 }
 
-/// How a job ended. `interrupted_by` is the TERM or INT, if any, that redlatch received while the job was running.
+/// How a job ended. `interrupted_by` is the TERM or INT, if any, that redlatch received while the job was running. In
+/// `Exited`, it can also be QUIT.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     /// The main process exited or was killed by a signal. `code` is its exit code, or that for the signal which ended the
@@ -137,6 +140,7 @@ impl Job<'_> {
             needs_terminal,
             interrupted_by,
             exited_with_zero: false,
+            has_received_quit: false,
             was_signalled: false,
             may_have_suspended: false,
         };
@@ -174,7 +178,8 @@ impl Supervisor<'_> {
                 change = self.child.next_change() => match change {
                     StateChange::Exited { code } => {
                         // A service manager may have signalled redlatch and the job at once, so check for a pending
-                        // TERM or INT.
+                        // QUIT, TERM or INT.
+                        self.has_received_quit |= signals.take_pending(Signal::QUIT);
                         self.interrupted_by = self.interrupted_by.or_else(|| signals.drain());
                         return self.on_exit(code, signals).await;
                     }
@@ -279,8 +284,14 @@ impl Supervisor<'_> {
         if scope == Scope::Descendants {
             self.terminal.restore();
         }
-        let Self { exited_with_zero, interrupted_by, .. } = *self;
-        Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }
+        let quit = self.has_received_quit.then_some(Signal::QUIT);
+        let interrupted_by = self.interrupted_by.or(quit);
+        Outcome::Exited {
+            code,
+            exited_with_zero: self.exited_with_zero,
+            all_exited,
+            interrupted_by,
+        }
     }
 
     /// Terminates the job because the lock is lost or expiring. Returns whether all its processes have ended.
@@ -351,6 +362,7 @@ impl Supervisor<'_> {
         let is_terminating = TERMINATING.contains(&signal);
         let is_suspending = TERMINAL_ACCESS.contains(&signal);
         self.may_have_suspended |= is_suspending;
+        self.has_received_quit |= signal == Signal::QUIT;
         self.was_signalled |= !is_suspending;
         let deadline = Some(self.scan_deadline());
         let recipients = match if is_suspending { ForwardTo::Command } else { self.forward_to } {

@@ -78,6 +78,12 @@ impl Signals {
         .await
     }
 
+    /// Consumes `signal` if it is pending, and returns whether it was.
+    pub(crate) fn take_pending(&mut self, signal: Signal) -> bool {
+        let caught = self.0.iter_mut().find(|(caught, _)| *caught == signal);
+        caught.is_some_and(|(_, stream)| stream.recv().now_or_never().is_some())
+    }
+
     /// Consumes all pending signals. Returns TERM or INT if one of them was pending.
     pub(crate) fn drain(&mut self) -> Option<Signal> {
         let mut terminating = None;

@@ -29,6 +29,9 @@ use crate::{
     },
 };
 
+/// By how much a done mark may exceed `--once` without a warning, for rounding and small steps of a server's clock.
+const MARK_TOLERANCE: Duration = Duration::from_secs(5);
+
 /// Runs the command, and returns the exit code.
 pub(super) async fn run(
     run: Run,
@@ -95,7 +98,7 @@ async fn run_under_lock(
     match job.run(&guard, signals, reporter).await {
         Ok(Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }) => {
             let mut done_ttl = run.once.filter(|_| exited_with_zero);
-            // After TERM or INT, exit code 0 means a clean shutdown, not finished work.
+            // After TERM, INT or QUIT, exit code 0 means a clean shutdown, not finished work.
             if let (Some(_), Some(signal)) = (done_ttl, interrupted_by) {
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
                 done_ttl = None;
@@ -217,7 +220,8 @@ fn already_done_message(key: &str, holder: &HolderInfo) -> String {
 fn report_done(run: &Run, remaining: Option<Duration>, reporter: &Reporter) -> u8 {
     let forgotten_in_ms = remaining.map(format::millis);
     reporter.emit(&Event::Done { key: run.key.clone(), forgotten_in_ms });
-    if let Some(message) = late_skip_warning(run, remaining) {
+    let warning = late_skip_warning(run, remaining).or_else(|| long_mark_warning(run, remaining));
+    if let Some(message) = warning {
         reporter.emit(&Event::Warning { message });
     }
     0
@@ -233,6 +237,21 @@ fn late_skip_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
              between runs, such as half of it",
             format::printable(&run.key),
             format::short_duration(remaining),
+        )
+    })
+}
+
+/// A warning if the done mark has more than the `--once` time left, so that a run with these options cannot have set it.
+fn long_mark_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
+    let (done_ttl, remaining) = (run.once?, remaining?);
+    (remaining.saturating_sub(done_ttl) > MARK_TOLERANCE).then(|| {
+        format!(
+            "skipped {}, whose done mark lasts another {}, longer than --once {}: if another job uses this key, give each \
+             job its own; if --once was shortened, remove the mark: redlatch break {}",
+            format::printable(&run.key),
+            format::short_duration(remaining),
+            format::exact_duration(done_ttl),
+            format::shell_quote(&run.key),
         )
     })
 }
