@@ -81,6 +81,7 @@ macro_rules! link_definitions {
             "[sql]: crate::guide::correctness#sql\n",
             "[stopped]: crate::guide::cli#which-processes-are-stopped\n",
             "[stored format]: crate::guide::stored_format\n",
+            "[terminals]: crate::guide::troubleshooting#prompts-and-terminals\n",
             "[testing]: crate::guide::testing\n",
             "[the lock]: crate::guide::stored_format#the-lock\n",
             "[the turn]: crate::guide::stored_format#the-turn\n",
