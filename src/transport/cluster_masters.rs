@@ -3,6 +3,9 @@
 //! redis-rs keeps sending to such a master, and the replies of other shards keep the connection from being retired for
 //! its timeouts. A reconnect or slot refresh before the replica's promotion would wait for the silent master, and stall
 //! the healthy shards too. So the connection is retired only once the cluster reports different masters.
+//!
+//! redis-rs does not expose its slot map, so the comparison is with the masters that this connection saw first. That misses
+//! a promotion that precedes the first timeout, if it restores those masters or if no query had succeeded before it.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -185,7 +185,7 @@ impl RedisRsConnection {
         }
         #[cfg(not(feature = "cluster"))]
         let _ = (overdue, node_timeout);
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Sends one command. It enters the redis-rs queue when the future is first polled.
