@@ -178,7 +178,8 @@ impl Supervisor<'_> {
                 change = self.child.next_change() => match change {
                     StateChange::Exited { code } => {
                         // A service manager may have signalled redlatch and the job at once, so check for a pending
-                        // QUIT, TERM or INT.
+                        // QUIT, TERM or INT. tokio delivers signals only when its driver runs.
+                        tokio::task::yield_now().await;
                         self.has_received_quit |= signals.take_pending(Signal::QUIT);
                         self.interrupted_by = self.interrupted_by.or_else(|| signals.drain());
                         return self.on_exit(code, signals).await;
