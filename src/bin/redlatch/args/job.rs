@@ -115,8 +115,8 @@ pub(crate) struct Run {
     /// sets a time to wait for it. A command that fails may run again. So may a command to which redlatch forwarded
     /// TERM, INT or QUIT, even if it exits with 0.
     ///
-    /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the time that
-    /// the successful run specified. redlatch warns if it skips a run because of a mark that lasts longer than this time.
+    /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the --once
+    /// time of the run that set it. A skipped run warns if the mark has over 5s more time left than its own --once.
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
     /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. redlatch
