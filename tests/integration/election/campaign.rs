@@ -48,13 +48,16 @@ async fn next(watch: &mut LeaderWatch) -> Option<Leader> {
 
 /// Waits until `name` is the leader, and returns its term.
 async fn wait_for_leader(watch: &mut LeaderWatch, name: &str) -> FencingToken {
-    loop {
-        if let Some(leader) = next(watch).await
-            && leader.name() == Some(name)
-        {
-            return leader.term();
+    with_timeout(async {
+        loop {
+            if let Some(leader) = next(watch).await
+                && leader.name() == Some(name)
+            {
+                return leader.term();
+            }
         }
-    }
+    })
+    .await
 }
 
 async fn campaign_elects_only_one_leader(fixture: Fixture) {
@@ -283,9 +286,12 @@ async fn infrequently_polled_observer_misses_no_leader(fixture: Fixture) {
     let last = with_timeout(election.campaign()).await.unwrap();
     terms.push(last.fencing_token());
     let mut seen = vec![terms[0]];
-    while seen.last() < terms.last() {
-        seen.extend(next(&mut watch).await.map(|leader| leader.term()));
-    }
+    with_timeout(async {
+        while seen.last() < terms.last() {
+            seen.extend(next(&mut watch).await.map(|leader| leader.term()));
+        }
+    })
+    .await;
     assert_eq!(seen, terms);
     assert_eq!(watch.current().unwrap().name(), Some("one"));
 }

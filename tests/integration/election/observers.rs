@@ -47,9 +47,12 @@ async fn cancelled_changed_does_not_lose_triggered_poll(fixture: Fixture) {
         drop(poll_times(1, watch.changed()).await);
         sleep(millis(2)).await;
     }
-    while watch.current().map(|leader| leader.term()) != Some(next.fencing_token()) {
-        with_timeout(watch.changed()).await.unwrap();
-    }
+    with_timeout(async {
+        while watch.current().map(|leader| leader.term()) != Some(next.fencing_token()) {
+            watch.changed().await.unwrap();
+        }
+    })
+    .await;
 }
 
 async fn terms_before_first_poll_are_not_reported(fixture: Fixture) {

@@ -466,7 +466,9 @@ async fn lock_all_fails_after_repeated_losses(fixture: Fixture) {
     let _other = fixture.manager().lock("b").ttl(secs(80_000)).await.unwrap();
     let request = fixture.manager().lock_all(["a", "b"]).owner(owner.clone()).ttl(secs(30));
     let (waiting, mut losses) = (tokio::spawn(request.acquire()), 0);
+    let start = Instant::now();
     while !waiting.is_finished() {
+        assert!(start.elapsed() < secs(3600), "the request does not end");
         sleep(secs(1)).await;
         if fixture.holder("a").await.is_some() {
             fixture.delete("a", &owner).await;
