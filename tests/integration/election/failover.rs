@@ -18,10 +18,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
-use crate::support::{Fixture, Proxy, eventually, millis, on_servers, secs, with_timeout};
+use crate::support::{Fixture, Proxy, eventually, millis, on_servers, secs};
 
 on_servers!(partitioned_paused_or_killed_leader_is_replaced);
 
@@ -37,14 +37,13 @@ async fn partitioned_paused_or_killed_leader_is_replaced(fixture: Fixture) {
     let members: Vec<_> = ["a", "b", "c"].map(|name| Member::start(&fixture, name)).into();
     let mut watch = fixture.manager().election("e").ttl(TTL).observe();
     let mut terms = Vec::new();
-    let mut leader = next(&mut watch, &mut terms, None).await;
+    let mut leader = next(&mut watch, &members, &mut terms, None).await;
     for fault in [Fault::CutOff, Fault::Paused, Fault::Killed] {
         let old = leader;
         let member = members.iter().find(|member| Some(member.name) == old.name()).unwrap();
-        member.wait_for_line("began", old.term()).await;
         let began = Instant::now();
         member.inject(fault);
-        leader = next(&mut watch, &mut terms, old.name()).await;
+        leader = next(&mut watch, &members, &mut terms, old.name()).await;
         eprintln!("{fault:?}: another leads after {:?} at a TTL of {TTL:?}", began.elapsed());
         if fault == Fault::Paused {
             member.signal(Signal::CONT);
@@ -60,18 +59,27 @@ async fn partitioned_paused_or_killed_leader_is_replaced(fixture: Fixture) {
     assert!(late.is_none(), "worked after the end of its term");
 }
 
-/// Waits for a named leader other than `old`, and appends every reported term to `terms`.
-async fn next(watch: &mut LeaderWatch, terms: &mut Vec<FencingToken>, old: Option<&str>) -> Leader {
-    with_timeout(async {
-        loop {
-            let Some(leader) = watch.changed().await.unwrap() else { continue };
-            terms.push(leader.term());
-            if leader.name().is_some() && leader.name() != old {
-                return leader;
-            }
+/// Waits until the watch reports a member other than `old`, and that member has begun the reported term. Appends every
+/// reported term to `terms`. On a quorum, the watch may first report a candidate that never leads.
+async fn next(
+    watch: &mut LeaderWatch,
+    members: &[Member],
+    terms: &mut Vec<FencingToken>,
+    old: Option<&str>,
+) -> Leader {
+    let has_begun = |leader: Leader| {
+        let line = format!("began {}\n", leader.term());
+        let member = members.iter().find(|member| Some(member.name) == leader.name());
+        leader.name() != old && member.is_some_and(|member| member.has_printed(&line))
+    };
+    eventually("the reported leader has begun its term", async || {
+        if let Ok(change) = timeout(millis(20), watch.changed()).await {
+            terms.extend(change.unwrap().map(|leader| leader.term()));
         }
+        watch.current().is_some_and(has_begun)
     })
-    .await
+    .await;
+    watch.current().unwrap()
 }
 
 /// A candidate process, with its own proxies in front of the servers.
