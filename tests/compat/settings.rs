@@ -3,6 +3,7 @@
 use redlatch::{LockManager, Node};
 use tokio::time::{Instant, sleep};
 
+use crate::support::shared_process::in_own_process;
 use crate::support::{Trace, millis, secs};
 
 #[tokio::test(start_paused = true)]
@@ -21,8 +22,14 @@ async fn deprecated_outage_retries_still_limits_outage_wait() {
     assert!(elapsed[2] >= secs(3) && elapsed[2] < secs(5), "{elapsed:?}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn renewal_interval_near_ttl_is_capped_with_one_warning() {
+/// The warning is logged once per process.
+#[test]
+fn renewal_interval_near_ttl_is_capped_with_one_warning() {
+    in_own_process(assert_capped_with_one_warning);
+}
+
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn assert_capped_with_one_warning() {
     let (manager, trace) = (LockManager::in_memory(), Trace::start());
     for key in ["a", "b"] {
         let guard = manager.lock(key).auto_renew_every(secs(29)).await.unwrap();
