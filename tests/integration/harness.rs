@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::support::shared_process::in_own_process;
+use crate::support::shared_process::{in_own_process, uninterrupted};
 use crate::support::{Monitor, Proxy, Server, Trace, eventually, poll_times};
 
 #[test]
@@ -73,7 +74,7 @@ fn proxy_drop_replies_still_forwards_requests() {
     let mut connection = client.get_connection().unwrap();
     connection.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     proxy.drop_replies();
-    let reply = cmd("SET").arg("k").arg("v").query::<()>(&mut connection);
+    let reply = uninterrupted(|| cmd("SET").arg("k").arg("v").query::<()>(&mut connection));
     assert!(reply.is_err() && server.get("k").is_some());
 }
 
@@ -112,4 +113,13 @@ fn trace_records_callsite_that_another_thread_reached_first() {
         log();
         assert_eq!(trace.events().len(), 1);
     });
+}
+
+#[tokio::test]
+async fn query_is_not_interrupted_by_exit_of_child_process() {
+    let (server, _handler) = (Server::start(), signal(SignalKind::child()).unwrap());
+    let mut child = std::process::Command::new("sleep").arg("0.2").spawn().unwrap();
+    let reply = server.try_query::<Option<String>>(&["BLPOP", "empty", "1"]);
+    child.wait().unwrap();
+    assert_eq!(reply, Ok(None));
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
 
 use super::server_process::{self, SENTINEL, ServerProcess, connect};
-use super::shared_process::raise_descriptor_limit;
+use super::shared_process::{raise_descriptor_limit, uninterrupted};
 use super::wait::MAX_WAIT;
 
 /// One server on a free loopback port, without persistence, killed when dropped.
@@ -121,10 +121,10 @@ impl Server {
     pub(crate) fn try_query<T: FromRedisValue>(&self, args: &[&str]) -> redis::RedisResult<T> {
         let mut admin = self.admin();
         if admin.is_none() {
-            *admin = Some(AdminConnection(connect(self.port(), MAX_WAIT)?));
+            *admin = Some(AdminConnection(uninterrupted(|| connect(self.port(), MAX_WAIT))?));
         }
         let connection = admin.as_mut().expect("the connection was just opened");
-        let result = build_command(args).query(&mut connection.0);
+        let result = uninterrupted(|| build_command(args).query(&mut connection.0));
         if result.as_ref().is_err_and(redis::RedisError::is_unrecoverable_error) {
             *admin = None;
         }

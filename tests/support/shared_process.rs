@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// macOS can refuse a higher soft limit, although its hard limit is unlimited.
@@ -46,4 +47,13 @@ pub(crate) fn write_executable(path: &Path, text: &str) {
     std::fs::write(&source, text).expect("the file is written");
     let status = Command::new("install").args(["-m", "755"]).args([source.path(), path]).status();
     assert!(status.expect("`install` starts").success());
+}
+
+/// Runs `read` with `SIGCHLD` blocked on this thread. Otherwise the exit of any test's child process can fail a blocking
+/// read that has a timeout, because neither the kernel nor redis-rs retries it after `EINTR`.
+pub(crate) fn uninterrupted<T>(read: impl FnOnce() -> T) -> T {
+    let previous = SigSet::from(Signal::SIGCHLD).thread_swap_mask(SigmaskHow::SIG_BLOCK);
+    let output = read();
+    previous.and_then(|mask| mask.thread_set_mask()).expect("the signal mask can be changed");
+    output
 }

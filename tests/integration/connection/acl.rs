@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use redlatch::deadpool_redis::redis::{Client, Connection, PubSub, Value, from_redis_value};
 use redlatch::{LockGuard, LockManager, LockManagerBuilder};
 
+use crate::support::shared_process::uninterrupted;
 use crate::support::{
     Events, Fixture, LONG_TTL, MAX_WAIT, Server, eventually, millis, on_servers, poll_times, secs,
     wait_until_all_reply, with_timeout,
@@ -193,7 +194,10 @@ async fn new_connection_retries_denied_publish(fixture: Fixture) {
     guard.release().await.unwrap();
     fixture.wait_until_deleted("k").await;
     for subscriber in &mut subscribers {
-        assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "{k}:released");
+        assert_eq!(
+            uninterrupted(|| subscriber.get_message()).unwrap().get_channel_name(),
+            "{k}:released"
+        );
     }
 }
 
@@ -220,7 +224,10 @@ async fn assert_release_published(fixture: &Fixture, end: impl AsyncFnOnce(LockG
     // `get_message` blocks the thread, so the remaining releases must be sent first.
     fixture.wait_until_empty("k").await;
     for subscriber in &mut subscribers {
-        assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "{k}:released");
+        assert_eq!(
+            uninterrupted(|| subscriber.get_message()).unwrap().get_channel_name(),
+            "{k}:released"
+        );
     }
 }
 
@@ -378,7 +385,8 @@ async fn assert_released_silently(fixture: &Fixture, manager: &LockManager) {
     fixture.wait_until_empty("k").await;
     for (server, subscriber) in fixture.servers().iter().zip(&mut subscribers) {
         server.command(&["PUBLISH", "{k}:released", "the end"]);
-        let payload: String = subscriber.get_message().unwrap().get_payload().unwrap();
+        let payload: String =
+            uninterrupted(|| subscriber.get_message()).unwrap().get_payload().unwrap();
         assert_eq!(payload, "the end", "no release notice was published");
     }
 }
@@ -449,6 +457,6 @@ fn connect(server: &Server) -> Connection {
 fn subscribed<'a>(connection: &'a mut Connection, channel: &str) -> PubSub<'a> {
     let mut connection = connection.as_pubsub();
     connection.set_read_timeout(Some(MAX_WAIT)).expect("the socket is open");
-    connection.subscribe(channel).expect("the default user may subscribe");
+    uninterrupted(|| connection.subscribe(channel)).expect("the default user may subscribe");
     connection
 }

@@ -8,6 +8,7 @@ use redlatch::{OwnerToken, Retry};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::support::shared_process::uninterrupted;
 use crate::support::{
     Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, everywhere, millis, on_servers, poll_times,
     secs, with_timeout,
@@ -205,7 +206,7 @@ async fn release_with_min_hold_publishes_recheck(fixture: Fixture) {
     subscriber.subscribe("{k}:released").unwrap();
     subscriber.set_read_timeout(Some(MAX_WAIT)).unwrap();
     guard.release().await.unwrap();
-    assert_eq!(subscriber.get_message().unwrap().get_payload_bytes(), b"recheck");
+    assert_eq!(uninterrupted(|| subscriber.get_message()).unwrap().get_payload_bytes(), b"recheck");
 }
 
 async fn kept_key_does_not_consume_limited_retries(fixture: Fixture) {
