@@ -115,11 +115,15 @@ fn trace_records_callsite_that_another_thread_reached_first() {
     });
 }
 
-#[tokio::test]
-async fn query_is_not_interrupted_by_exit_of_child_process() {
-    let (server, _handler) = (Server::start(), signal(SignalKind::child()).unwrap());
-    let mut child = std::process::Command::new("sleep").arg("0.2").spawn().unwrap();
-    let reply = server.try_query::<Option<String>>(&["BLPOP", "empty", "1"]);
-    child.wait().unwrap();
-    assert_eq!(reply, Ok(None));
+#[test]
+fn query_is_not_interrupted_by_exit_of_child_process() {
+    in_own_process(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+        let _handler = runtime.block_on(async { signal(SignalKind::child()) }).unwrap();
+        let server = Server::start();
+        let mut child = std::process::Command::new("sleep").arg("0.2").spawn().unwrap();
+        let reply = server.try_query::<Option<String>>(&["BLPOP", "empty", "1"]);
+        child.wait().unwrap();
+        assert_eq!(reply, Ok(None));
+    });
 }
