@@ -418,6 +418,6 @@ async fn fenced_and_unfenced_waiters_for_one_semaphore_keep_their_modes_in_memor
             yield_now().await;
         }
         drop(held);
-        waiters.join_all().await;
+        with_timeout(waiters.join_all()).await;
     }
 }

@@ -60,7 +60,7 @@ async fn contended_semaphore_has_near_ideal_throughput() {
                 permit.release().await.unwrap();
             });
         }
-        tasks.join_all().await;
+        with_timeout(tasks.join_all()).await;
         let ideal = WORK * TASKS.div_ceil(PERMITS);
         let ratio = started.elapsed().as_secs_f64() / ideal.as_secs_f64();
         eprintln!(

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use redlatch::{ClockDrift, Error, FencingToken, LockManager, LossReason, OwnerToken};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::support::{Events, Fixture, RecordedEvent, millis, secs};
+use crate::support::{Events, Fixture, RecordedEvent, millis, secs, with_timeout};
 
 /// Runs each test function on one node and on three, on a paused clock.
 macro_rules! paused {
@@ -295,7 +295,7 @@ async fn waiters_are_served_in_fifo_order(fixture: Fixture) {
         sleep(millis(10)).await;
     }
     guard.release().await.unwrap();
-    waiters.join_all().await;
+    with_timeout(waiters.join_all()).await;
     assert_eq!(*order.lock().unwrap(), (0..20).collect::<Vec<_>>());
 }
 
@@ -400,7 +400,7 @@ async fn contenders_take_turns_for_hours(fixture: Fixture) {
     for n in 0..5 {
         tasks.spawn(work_for_hours(fixture.manager(), Arc::clone(&inside), secs(60 + n)));
     }
-    let turns: u32 = tasks.join_all().await.iter().sum();
+    let turns: u32 = timeout(secs(4 * 3600), tasks.join_all()).await.unwrap().iter().sum();
     assert!(turns > 150, "{turns} turns of about a minute in three hours");
 }
 

@@ -64,7 +64,7 @@ async fn four_looping_managers_wait_less_than_half_a_second_in_memory() {
                 longest_wait
             });
         }
-        let waits = tasks.join_all().await;
+        let waits = with_timeout(tasks.join_all()).await;
         assert!(waits.iter().all(|wait| *wait < millis(500)), "{waits:?}");
     }
 }

@@ -191,7 +191,7 @@ async fn waiters_get_key_when_min_hold_ends_in_memory() {
                 sleep(millis(10)).await;
             });
         }
-        tasks.join_all().await;
+        with_timeout(tasks.join_all()).await;
         let elapsed = started.elapsed();
         assert!((millis(700)..millis(800)).contains(&elapsed), "{nodes} {is_local} {elapsed:?}");
     }
