@@ -4,8 +4,9 @@
 //! its timeouts. A reconnect or slot refresh before the replica's promotion would wait for the silent master, and stall
 //! the healthy shards too. So the connection is retired only once the cluster reports different masters.
 //!
-//! redis-rs does not expose its slot map, so the comparison is with the masters that this connection saw first. That misses
-//! a promotion that precedes the first timeout, if it restores those masters or if no query had succeeded before it.
+//! redis-rs does not expose its slot map, so the comparison is with the masters that this connection saw first. If they have
+//! changed since, as in a planned failover, the next timeout retires the connection even before a promotion. A promotion is
+//! missed if it restores those masters before a query has seen others, or if no query succeeded before it.
 
 use std::{collections::BTreeSet, time::Duration};
 
