@@ -5,8 +5,9 @@
 //! the healthy shards too. So the connection is retired only once the cluster reports different masters.
 //!
 //! redis-rs does not expose its slot map, so the comparison is with the masters that this connection saw first. If they have
-//! changed since, as in a planned failover, the next timeout retires the connection even before a promotion. A promotion is
-//! missed if it restores those masters before a query has seen others, or if no query succeeded before it.
+//! changed since, as after an earlier planned failover, the next timeout retires the connection even before the silent
+//! master's replica is promoted. A promotion is missed if it restores those masters before a query has seen others, or if
+//! no query succeeded before it.
 
 use std::{collections::BTreeSet, time::Duration};
 
