@@ -169,6 +169,25 @@ async fn inherited_ignored_signal_stays_ignored() {
     running.finish().await.assert_code(0);
 }
 
+/// On another thread, a handler could run only after redlatch has seen the job exit, and `--once` would mark it as done.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn only_main_thread_receives_forwarded_signals() {
+    let servers = [Server::start()];
+    let script =
+        "cd /proc/$PPID/task; for t in *; do [ $t = $PPID ] || grep -s SigBlk $t/status; done; :";
+    let mut command = redlatch(&servers, &["run", "k", "sh", "-c", script]);
+    let finished = Running::start(&mut command).finish().await;
+    assert!(!finished.out.is_empty(), "{finished:?}");
+    for line in finished.out.lines() {
+        let blocked = u64::from_str_radix(line.trim_start_matches("SigBlk:\t"), 16).unwrap();
+        assert!(
+            ALL.iter().all(|(signal, _)| blocked & (1 << (signal.as_raw() - 1)) != 0),
+            "{line}"
+        );
+    }
+}
+
 /// redlatch adopts these orphans, so no other process would reap them.
 #[cfg(target_os = "linux")]
 #[tokio::test]

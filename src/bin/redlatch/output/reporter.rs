@@ -12,7 +12,11 @@ use std::{
 };
 
 use super::event::Event;
-use crate::{args::Options, exit, process::terminal};
+use crate::{
+    args::Options,
+    exit,
+    process::{signals, terminal},
+};
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying a write that failed with `WouldBlock`.
@@ -53,7 +57,7 @@ impl Reporter {
         let (lines, lines_rx) = channel();
         let (flushed_tx, flushed_rx) = channel();
         // If the thread cannot be spawned, events are lost, but everything else still works.
-        let _started = thread::Builder::new().name("stderr".to_owned()).spawn(move || {
+        let _started = signals::spawn_thread("stderr", move || {
             terminal::allow_background_writes();
             write_lines(&lines_rx);
             drop(flushed_tx);

@@ -11,7 +11,6 @@ use std::{
     collections::HashSet,
     fs,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
-    thread,
     time::Duration,
 };
 
@@ -21,7 +20,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::tag::Tag;
+use super::{signals::spawn_thread, tag::Tag};
 
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check whether the current read has timed out.
@@ -52,8 +51,7 @@ impl Scanner {
         loop {
             let (reader, copy, sender) = (self.new_reader()?, scan.clone(), sender.clone());
             let current = Arc::downgrade(&reader.current);
-            let thread = thread::Builder::new().name("scan".to_owned());
-            if thread.spawn(move || drop(sender.send(copy(&reader)))).is_err() {
+            if spawn_thread("scan", move || drop(sender.send(copy(&reader)))).is_err() {
                 return Some(scan(&self.new_reader()?));
             }
             while stuck_pid(&current).is_none() {

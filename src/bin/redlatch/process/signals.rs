@@ -6,9 +6,11 @@ use std::{
     io,
     sync::{Arc, atomic::AtomicBool},
     task::Poll,
+    thread,
 };
 
 use futures_util::FutureExt;
+use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::flag::register_conditional_default;
 use tokio::signal::unix::{self, SignalKind};
@@ -105,6 +107,19 @@ impl Signals {
             }
         }
     }
+}
+
+/// Spawns a thread with the forwarded signals blocked. Otherwise it could take one, and run the handler only after the main
+/// thread has checked for pending signals.
+pub(crate) fn spawn_thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let mut blocked = SigSet::empty();
+    for signal in FORWARDED {
+        blocked.add(signal.as_raw().try_into()?);
+    }
+    let original_mask = blocked.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let spawned = thread::Builder::new().name(name.to_owned()).spawn(run);
+    original_mask.thread_set_mask()?;
+    spawned.map(drop)
 }
 
 /// Bit mask of the signals that this process ignores, or 0 if `/proc` is not available.
