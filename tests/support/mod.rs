@@ -25,7 +25,8 @@ pub(crate) use fixture::{Fixture, manager_with_slow_node};
 pub(crate) use monitor::Monitor;
 pub(crate) use no_runtime::block_on_without_runtime;
 pub(crate) use notices::{
-    release_on_all_nodes, settle, while_waiting, without_timers, woken_by_release,
+    bulk_without_timers, release_on_all_nodes, settle, while_waiting, without_timers,
+    woken_by_release,
 };
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;

@@ -5,6 +5,7 @@
 
 use std::pin::pin;
 use std::thread::spawn;
+use std::time::Duration;
 
 use redlatch::{LockGuard, LockManager};
 use tokio::sync::oneshot;
@@ -64,9 +65,19 @@ pub(crate) async fn settle(manager: &LockManager) {
 /// Awaits `future` on a frozen clock, where `with_timeout` and `eventually` do not work. Panics after [`MAX_WAIT`] of
 /// real time.
 pub(crate) async fn without_timers<F: Future>(future: F) -> F::Output {
+    without_timers_within(MAX_WAIT, future).await
+}
+
+/// Like [`without_timers`], for thousands of requests. They need seconds of CPU time, and a test may get only a small share
+/// of a core.
+pub(crate) async fn bulk_without_timers<F: Future>(future: F) -> F::Output {
+    without_timers_within(8 * MAX_WAIT, future).await
+}
+
+async fn without_timers_within<F: Future>(limit: Duration, future: F) -> F::Output {
     let (_done, wait_until_done) = std::sync::mpsc::channel::<()>();
     let (time_out, timed_out) = oneshot::channel();
-    spawn(move || time_out.send(wait_until_done.recv_timeout(MAX_WAIT)));
+    spawn(move || time_out.send(wait_until_done.recv_timeout(limit)));
     tokio::select! {
         biased;
         output = with_frozen_clock(future) => output,

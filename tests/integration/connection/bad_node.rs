@@ -5,7 +5,7 @@ use redlatch::deadpool_redis::{Config, Runtime};
 use redlatch::{LockManager, Node};
 
 use crate::support::{
-    Events, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, eventually, millis, without_timers,
+    Events, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, bulk_without_timers, eventually, millis,
 };
 
 /// How many requests a connection sends without waiting for replies.
@@ -64,7 +64,7 @@ async fn locks_released_before_slow_node_has_room_are_never_sent_to_it() {
     for third_node in [native, pool] {
         let setup = Setup::start(third_node).await;
         // No timeout may elapse. After 5 s of silence, for example, the manager would replace the connection.
-        let held = without_timers(async {
+        let held = bulk_without_timers(async {
             setup.manager.ping().await;
             setup.proxy.hold_requests();
             setup.cycle(32, MAX_IN_FLIGHT / 16).await;

@@ -11,7 +11,7 @@ use redlatch::{IntoNode, LockManager, Result, deadpool_redis};
 use tokio::task::JoinHandle;
 use tokio::time::advance;
 
-use crate::support::{Proxy, Server, eventually, millis, secs, with_timeout, without_timers};
+use crate::support::{Proxy, Server, bulk_without_timers, eventually, millis, secs, with_timeout};
 
 /// More requests than a connection writes before it waits for replies.
 const BURST: usize = 3_000;
@@ -64,7 +64,7 @@ async fn queued_requests_do_not_time_out_while_replies_arrive() {
     let proxy = Proxy::start(&server);
     let manager = warm_manager(proxy.url(), secs(1)).await;
     proxy.delay_replies(millis(100));
-    let guards = without_timers(async {
+    let guards = bulk_without_timers(async {
         let acquire = |n| manager.lock(format!("k{n}")).try_acquire();
         let mut acquires: FuturesUnordered<_> = (0..2 * BURST).map(acquire).collect();
         let mut guards = Vec::new();
