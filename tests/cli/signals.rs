@@ -169,13 +169,16 @@ async fn inherited_ignored_signal_stays_ignored() {
     running.finish().await.assert_code(0);
 }
 
-/// On another thread, a handler could run only after redlatch has seen the job exit, and `--once` would mark it as done.
+/// A handler on another thread might not run until the main thread has seen the job exit. `--once` would then mark an
+/// interrupted job as done.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn only_main_thread_receives_forwarded_signals() {
+async fn helper_threads_block_forwarded_signals() {
     let servers = [Server::start()];
-    let script =
-        "cd /proc/$PPID/task; for t in *; do [ $t = $PPID ] || grep -s SigBlk $t/status; done; :";
+    // A thread that has just exited reports no threads and an empty mask.
+    let script = "cd /proc/$PPID/task; for t in *; do
+                    [ $t = $PPID ] || awk '/^Threads/ { n = $2 } n && /^SigBlk/' $t/status
+                  done; true";
     let mut command = redlatch(&servers, &["run", "k", "sh", "-c", script]);
     let finished = Running::start(&mut command).finish().await;
     assert!(!finished.out.is_empty(), "{finished:?}");

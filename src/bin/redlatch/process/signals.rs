@@ -109,8 +109,8 @@ impl Signals {
     }
 }
 
-/// Spawns a thread with the forwarded signals blocked. Otherwise it could take one, and run the handler only after the main
-/// thread has checked for pending signals.
+/// Spawns a thread with the forwarded signals blocked. Otherwise the thread could receive one and run its handler after the
+/// main thread has checked for pending signals. The library's DNS threads do not block them, but last only for a lookup.
 pub(crate) fn spawn_thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let mut blocked = SigSet::empty();
     for signal in FORWARDED {
