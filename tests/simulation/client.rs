@@ -59,7 +59,9 @@ fn build_manager(servers: &[Arc<Server>]) -> LockManager {
         }
         None => builder,
     };
-    builder.build().expect("valid settings")
+    let manager = builder.build().expect("valid settings");
+    servers[0].sim.oracle.register_manager(&manager);
+    manager
 }
 
 /// A task of a client that acquires locks one after another.

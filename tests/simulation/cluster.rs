@@ -8,7 +8,12 @@ use std::{io, sync::Arc, time::Duration};
 use redis::{Cmd, ErrorKind, RedisResult, Value, parse_redis_value};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{network::SimConnection, process::Process, resp::take_command, server::Server};
+use super::{
+    network::SimConnection,
+    process::Process,
+    resp::take_command,
+    server::{Server, claimed_by},
+};
 
 /// As in `src/transport/cluster.rs`.
 const MAX_RETRIES: u32 = 6;
@@ -35,6 +40,16 @@ impl SimClusterConnection {
         let args = take_command(&mut cmd.get_packed_command()).expect("a complete command");
         // From here on, the crate cannot withdraw the command.
         self.server.on_send(&args, Process::current().as_ref());
+        let (oracle, owner) = (&self.server.sim.oracle, claimed_by(&args));
+        let manager = owner.as_ref().and_then(|owner| oracle.manager_of(owner));
+        let result = self.send_with_retries(cmd, &args).await;
+        if let Some((owner, manager)) = owner.zip(manager) {
+            oracle.on_call_return(&self.server.name, &owner, &manager);
+        }
+        result
+    }
+
+    async fn send_with_retries(&self, cmd: &Cmd, args: &[Vec<u8>]) -> RedisResult<Value> {
         let mut result = self.try_send(cmd).await;
         for _ in 0..MAX_RETRIES {
             if result.is_ok() {
@@ -44,7 +59,7 @@ impl SimClusterConnection {
                 // The remaining retries are all rejected, although an earlier try may have run.
                 return parse_redis_value(b"-CLUSTERDOWN The cluster is down\r\n");
             }
-            self.server.on_resend(&args);
+            self.server.on_resend(args);
             result = self.try_send(cmd).await;
         }
         result

@@ -11,6 +11,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{
     elections::Terms,
+    late_grants::LateGrants,
     network::Conn,
     once::Completions,
     plan::{Kind, Plan},
@@ -64,6 +65,7 @@ pub(super) struct State {
     processes: BTreeMap<String, Arc<Process>>,
     pub(super) completions: Completions,
     pub(super) terms: Terms,
+    pub(super) late_grants: LateGrants,
     pub(super) progress: Observations,
     failure: Option<String>,
     checks: u64,
@@ -464,6 +466,16 @@ impl Oracle {
         })
     }
 
+    pub(super) fn is_released_on_conn(
+        &self,
+        server: &str,
+        conn: &Conn,
+        owner: &OwnerToken,
+    ) -> bool {
+        let entry = (server.to_owned(), conn.id, owner.as_str().to_owned());
+        lock(&self.state).released.contains(&entry)
+    }
+
     /// Whether expiry is the only way in which this owner can lose its lock.
     fn is_exclusive(&self, owner: &OwnerToken) -> bool {
         let kind = self.plan.kind;
@@ -504,8 +516,10 @@ impl Oracle {
             // With faults, a stray acquire of an explicit owner can run after its undo. Its key stays until it expires.
             let is_stray = is_explicit_owner(owner.as_str()) && self.plan.kind.has_faults();
             // Keys can also outlive the schedule if a server's clock was set back.
-            let is_allowed =
-                self.is_exempt(&owner) || is_stray || !self.plan.kind.has_steady_clocks();
+            let is_allowed = self.is_exempt(&owner)
+                || is_stray
+                || self.has_late_grant_after_close(server, &owner)
+                || !self.plan.kind.has_steady_clocks();
             self.check(is_allowed, || format!("{server}: {key} left behind by {owner}"));
         }
     }

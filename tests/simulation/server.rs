@@ -314,6 +314,8 @@ impl Server {
         let is_granted = matches!(response, Response::Granted { .. });
         if is_granted && oracle.is_released_on_other_conn(&self.name, conn, owner) {
             oracle.exempt(owner);
+        } else if is_granted && oracle.is_released_on_conn(&self.name, conn, owner) {
+            oracle.on_late_grant(&self.name, owner);
         }
     }
 
@@ -407,7 +409,7 @@ impl Server {
 }
 
 /// The owner token of a command that may set a lock key.
-fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
+pub(super) fn claimed_by(args: &[Vec<u8>]) -> Option<OwnerToken> {
     let call = parse_call(args)?;
     call.command.may_set_key().then_some(call.owner)
 }

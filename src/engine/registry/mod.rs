@@ -101,7 +101,7 @@ impl Registry {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    pub(super) fn open_claims(&self) -> Vec<Arc<Claim>> {
+    pub(crate) fn open_claims(&self) -> Vec<Arc<Claim>> {
         lock(&self.state).claims.all().cloned().collect()
     }
 

@@ -1,10 +1,10 @@
 //! What the oracle records for the progress checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Races, subject::Subject};
 use crate::{
-    claim::command::{Command, Response},
+    claim::command::{Command, Conflict, Precedence, Response},
     rt::lock,
     simulation::oracle::Oracle,
 };
@@ -16,6 +16,9 @@ pub(in crate::simulation) struct Observations {
     /// The highest fencing counter that any server has granted.
     highest_counter: u64,
     races: Races,
+    /// The turns that were given up, by server and start of the request.
+    left_turns: BTreeSet<(String, u64)>,
+    has_stale_turn: bool,
 }
 
 impl Observations {
@@ -33,6 +36,16 @@ impl Observations {
         if let Response::Granted { token } = response {
             self.highest_counter = self.highest_counter.max(*token);
         }
+        match (command, response) {
+            (Command::LeaveTurn { since }, _) => {
+                self.left_turns.insert((server.to_owned(), since));
+            }
+            (
+                Command::Acquire { precedence: Precedence::Request { since }, .. },
+                Response::Refused { conflict: Conflict::HasTurn, .. },
+            ) => self.has_stale_turn |= self.left_turns.contains(&(server.to_owned(), since)),
+            _ => {}
+        }
     }
 }
 
@@ -44,6 +57,11 @@ impl Oracle {
 
     pub(super) fn highest_counter(&self) -> u64 {
         lock(&self.state).progress.highest_counter
+    }
+
+    /// Whether a server has given the turn to a request that had already given it up there.
+    pub(super) fn has_stale_turn(&self) -> bool {
+        lock(&self.state).progress.has_stale_turn
     }
 
     pub(super) fn record_race(&self, subject: Subject, has_winner: bool) {

@@ -5,6 +5,8 @@
 //! 1. Those of [`waiting`](super::waiting).
 //! 2. Each waiter has waited for long enough to request the turn.
 //! 3. Each hold lasts long enough for all waiters to request the turn again, because a node records only one waiter.
+//! 4. No waiter gets the turn on a node after giving it up there, which happens if that command overtakes the waiter's acquire.
+//!    Such a stale turn keeps the next waiter from being recorded on that node, so the order is not checked from then on.
 
 use std::{
     sync::{
@@ -38,7 +40,7 @@ pub(super) async fn queue_behind_holder(sim: Arc<Sim>) {
         sleep(arrival(position)).await;
         let guards = waiting.take(host, Wait::Forever, MAX_WAIT).await;
         let served_before = served.fetch_add(1, Ordering::Relaxed);
-        sim.oracle.check(served_before == position, || {
+        sim.oracle.check(served_before == position || sim.oracle.has_stale_turn(), || {
             format!("waiter {position} was served after {served_before} others")
         });
         waiting.hold(host, guards, hold, Ending::draw(&sim)).await;
