@@ -6,6 +6,7 @@
 //! safety properties after every step. The schedules of [`progress`] also check that locks are granted, kept and removed.
 //!
 //! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
+//! It sets `REDLATCH_SEEDS=full` for that. Without the variable, as under plain `cargo test`, only [`FEW_SEEDS`] run.
 //! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds, and any number of them runs in constant
 //! memory. `REDLATCH_SEED=n` runs one seed and prints its trace (add `-- --nocapture`). The nightly workflow is set up to
 //! run new seeds each time. Add a seed that has failed to [`REGRESSION_SEEDS`]. `plan.rs` describes the kinds.
@@ -58,7 +59,9 @@ use self::{
     world::run,
 };
 
-/// The default seeds. They are fixed, so that a slow machine tests as much as a fast one.
+/// The seeds of plain `cargo test`, whose build is not optimised.
+const FEW_SEEDS: Range<u64> = 0..2;
+/// The seeds of `scripts/test`. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
 /// Seeds that once failed. Every kind of schedule runs all of them.
 const REGRESSION_SEEDS: [u64; 27] = [
@@ -233,8 +236,9 @@ fn same_seed_gives_same_trace() {
         Leases, Leftovers, Amnesia, Restarts, Drift, Jumps, Joining, Readers, Slots, Once,
         Elections, Cluster,
     ];
+    let seeds = if env_var("REDLATCH_SEEDS").is_some() { 0..8 } else { FEW_SEEDS };
     for kind in [Calm, Busy].into_iter().chain(faulty).chain(Scenario::ALL.map(Kind::Progress)) {
-        for seed in 0..8 {
+        for seed in seeds.clone() {
             let (first, second) = (run_traced(kind, seed), run_traced(kind, seed));
             let mismatch = first.iter().zip(&second).position(|(a, b)| a != b);
             let index = mismatch.unwrap_or_else(|| first.len().min(second.len()));
@@ -248,13 +252,14 @@ fn same_seed_gives_same_trace() {
     }
 }
 
-/// Runs one schedule of this kind for each seed that the environment selects, or else for each default seed.
+/// Runs one schedule of this kind for each seed that the environment selects, or else for [`FEW_SEEDS`].
 fn simulate(kind: Kind) {
     let single_seed = env_var("REDLATCH_SEED").map(|seed| parse_number(&seed));
     let seeds: Box<dyn Iterator<Item = u64>> = match (single_seed, env_var("REDLATCH_SEEDS")) {
         (Some(seed), _) => Box::new(std::iter::once(seed)),
+        (None, Some(text)) if text == "full" => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
         (None, Some(text)) => Box::new(parse_range(&text)),
-        (None, None) => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
+        (None, None) => Box::new(FEW_SEEDS),
     };
     let (started, mut count, mut checks, mut overlaps) = (Instant::now(), 0, 0, 0);
     let mut winner_rate = WinnerRate::default();
