@@ -1,10 +1,8 @@
 //! `redlatch break`.
 
-use std::path::Path;
-
 use serde_json::json;
-use tokio::process::Command;
 
+use crate::isolation::isolated_command;
 use crate::process::{Finished, Running, redlatch, run_on};
 use crate::support::{Server, secs};
 use crate::workdir::WorkDir;
@@ -309,11 +307,9 @@ async fn ci_recipe_holds_lock_across_steps_and_frees_only_its_own() {
     let (_, recipe) = include_str!("../../docs/recipes.md").split_once("across CI steps").unwrap();
     let blocks = recipe.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let [acquire, clean_up] = blocks.collect::<Vec<_>>()[..] else { panic!("{recipe}") };
-    let programs = Path::new(env!("CARGO_BIN_EXE_redlatch")).parent().unwrap();
     let step = |script: &str, job: &str| {
-        let mut command = Command::new("/bin/sh");
-        command.args(["-ec", script]).env_clear().env("CI_JOB_ID", job).kill_on_drop(true);
-        command.env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
+        let mut command = isolated_command("/bin/sh");
+        command.args(["-ec", script]).env("CI_JOB_ID", job);
         command.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
         Running::start(&mut command)
     };

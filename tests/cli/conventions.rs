@@ -24,7 +24,7 @@ async fn double_dash_before_command_is_optional() {
 async fn last_of_shared_and_exclusive_applies() {
     let servers = [Server::start()];
     for (first, last, is_shared) in [("-s", "-x", false), ("-x", "-s", true)] {
-        let inspect = [env!("CARGO_BIN_EXE_redlatch"), "inspect", "k"];
+        let inspect = ["redlatch", "inspect", "k"];
         let ended = run_on(&servers, &[&["run", first, last, "k"][..], &inspect].concat()).await;
         assert_eq!(ended.assert_code(0).out.contains("shared by"), is_shared, "{ended:?}");
     }
@@ -240,7 +240,7 @@ async fn max_hold_terminates_hanging_command() {
     for (key, mut running) in hanging {
         assert_eq!(running.wait_for_event("ending").await["reason"], "max-hold");
         running.finish().await.assert_code(70);
-        workdir.wait_for_exit(key).await;
+        workdir.wait_until_reaped(key).await;
     }
     assert!(start.elapsed() >= secs(9), "{:?}", start.elapsed());
     run_on(&servers, &["run", "--max-hold", "1h", "k", "true"])

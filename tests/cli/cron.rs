@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use tokio::process::Command;
 
+use crate::isolation::{BINARY, isolated_command};
 use crate::process::{Finished, Running, run};
 use crate::support::shared_process::write_executable;
 use crate::support::{Server, eventually};
@@ -49,23 +49,23 @@ impl Host {
         write_executable(&path, &format!("#!/bin/sh\n{text}\n"));
     }
 
-    fn here(&self, text: &str) -> String {
-        let here = self.0.path().to_str().unwrap();
-        text.replace("/usr/local", here).replace("/etc", here)
+    /// Makes the page's paths relative, because it does not quote them and the temporary directory's can contain spaces.
+    fn here(text: &str) -> String {
+        text.replace("/usr/local", ".").replace("/etc", ".")
     }
 
     /// Runs a code block in a shell, with the directory `programs` first in `PATH`.
     async fn shell(&self, block: &str, programs: &str) -> Finished {
         let path = format!("{}:/usr/bin:/bin", self.path(programs).display());
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", &self.here(block)]).env_clear().env("PATH", path);
-        command.env("BUILT", env!("CARGO_BIN_EXE_redlatch")).current_dir(self.0.path());
+        let mut command = isolated_command("/bin/sh");
+        command.args(["-c", &Self::here(block)]).env("PATH", path);
+        command.env("BUILT", BINARY).current_dir(self.0.path());
         run(command).await
     }
 
     /// Starts the crontab's only job the way cron would.
     fn cron(&self) -> Running {
-        let table = self.here(blocks("crontab")[0]);
+        let table = Self::here(blocks("crontab")[0]);
         let mut variables = BTreeMap::from([("PATH", "/usr/bin:/bin"), ("SHELL", "/bin/sh")]);
         let mut lines = table.lines();
         let line = loop {
@@ -80,8 +80,8 @@ impl Host {
         // cron cuts the command at an unescaped `%`, and passes the rest as stdin.
         let command = command.replace("\\%", "\0");
         let command = command.split('%').next().unwrap().replace('\0', "%");
-        let mut shell = Command::new(variables["SHELL"]);
-        shell.args(["-c", &command]).env_clear().envs(variables).kill_on_drop(true);
+        let mut shell = isolated_command(variables["SHELL"]);
+        shell.args(["-c", &command]).envs(variables);
         Running::start(shell.current_dir(self.0.path()))
     }
 }
@@ -109,8 +109,8 @@ async fn quoted_env_file_gives_same_settings_in_shell_and_docker() {
     assert!(server.get("jobs:nightly").is_some());
 
     let settings = fs::read_to_string(host.path("redlatch.env")).unwrap();
-    let mut in_docker = Command::new(host.path("bin/redlatch"));
-    in_docker.env_clear().envs(settings.lines().map(|line| line.split_once('=').unwrap()));
+    let mut in_docker = isolated_command(host.path("bin/redlatch"));
+    in_docker.envs(settings.lines().map(|line| line.split_once('=').unwrap()));
     in_docker.args(["inspect", "nightly"]);
     run(in_docker).await.assert_code(0);
 }
@@ -119,7 +119,7 @@ async fn quoted_env_file_gives_same_settings_in_shell_and_docker() {
 async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
     let (server, log) = (Server::start(), tempfile::tempdir().unwrap());
     let log = log.path().join("log");
-    let job = format!("echo \"$1\" >> {}; sleep 1", log.display());
+    let job = format!("echo \"$1\" >> '{}'; sleep 1", log.display());
     let hosts = join_all((0..3).map(|_| Host::new(&server, &job))).await;
     for ended in join_all(hosts.iter().map(|host| host.cron().finish())).await {
         ended.assert_code(0).assert_silent();
@@ -142,7 +142,7 @@ async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
 async fn breaking_hung_job_lets_another_host_run_it() {
     let (server, shared) = (Server::start(), tempfile::tempdir().unwrap());
     let file = |name: &str| shared.path().join(name).display().to_string();
-    let job = format!("mkdir {} && exec sleep 600; echo ran > {}", file("hangs"), file("ran"));
+    let job = format!("mkdir '{}' && exec sleep 600; echo ran > '{}'", file("hangs"), file("ran"));
     let hosts = join_all((0..2).map(|_| Host::new(&server, &job))).await;
     let jobs = hosts.iter().map(Host::cron).collect::<Vec<_>>();
     eventually("the job hangs", async || shared.path().join("hangs").exists()).await;

@@ -21,7 +21,7 @@ enum End {
 /// Starts a daemon, a child in a new session and, as root, a child under `su`. Then runs the command in the file `end`.
 ///
 /// bash can lose an INT that arrives just as a foreground child exits, hence `wait $!`.
-const DEPLOY: &str = "chmod 777 .
+const DEPLOY: &str = "chmod a+rwX . step
     setsid -f sh step daemon
     test $(id -u) != 0 || su -s /bin/sh nobody -c 'sh step su; true' &
     setsid sh step child &
@@ -31,7 +31,7 @@ const DEPLOY: &str = "chmod 777 .
 /// Returns whether the daemon, the child and the child under `su` are alive after the job has ended.
 async fn survivors(is_nested: bool, end: End) -> [bool; 3] {
     let servers = [Server::start()];
-    let inner = "exec $TOOL --node-timeout 10s run --grace 200ms --ttl 9s inner";
+    let inner = "exec redlatch --node-timeout 10s run --grace 200ms --ttl 9s inner";
     let script = format!("{} bash deploy", if is_nested { inner } else { "exec" });
     let before = format!("cat > deploy <<'END'\n{DEPLOY}\nEND");
     let task = [RUN, &["--ttl", "9s"]].concat();
@@ -98,7 +98,7 @@ async fn daemon_survives_if_it_leaves_group_just_after_normal_exit() {
 async fn daemon_without_tag_survives_while_inner_lock_is_released() {
     let (servers, inner) = ([Server::start()], Server::start());
     let script = format!(
-        "REDLATCH_NODES={} $TOOL --node-timeout 10s run inner sh -c \
+        "REDLATCH_NODES={} redlatch --node-timeout 10s run inner sh -c \
          'prlimit --locks=unlimited setsid -f sh step daemon; echo $$ > job; until test -s end; do sleep 0.05; done'
          true",
         inner.url()

@@ -5,6 +5,7 @@ use std::fs;
 use rustix::process::{Pid, Signal, getuid, kill_process, kill_process_group};
 use tokio::process::Command;
 
+use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually};
 use crate::workdir::WorkDir;
@@ -16,7 +17,7 @@ const ESCAPES: &[&str] = &[
     "set -m; (sh step job 'kill -STOP $$'; true) & sh step main; true",
     "timeout 60 sh step job 'for n in $(seq 50); do (timeout 60 sh step job &); sleep 0.1; done'; true",
     "(ulimit -Sx hard; timeout 60 sh step job); true",
-    "$TOOL --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true",
+    "redlatch --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true",
     "setsid sh step job & wait",
     "setsid bash -c '(ulimit -Sx hard; sh step job &); sh step main' & wait",
 ];
@@ -41,12 +42,12 @@ pub(crate) async fn start(
     let inner = redlatch(servers, &[task, &["k", "bash", "-c", &script]].concat());
     let inner = inner.as_std();
     // In a session of its own, as under cron or systemd, so that it does not scan the processes of the other tests.
-    let mut command = Command::new("setsid");
+    let mut command = isolated_command("setsid");
     command
-        .args(["sh", "-c", &format!("{before}\nexec \"$TOOL\" \"$@\""), "sh"])
+        .args(["sh", "-c", &format!("{before}\nexec redlatch \"$@\""), "sh"])
         .args(inner.get_args());
-    command.env("TOOL", inner.get_program()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(workdir.apply_to(&mut command).kill_on_drop(true));
+    command.env("REDLATCH_NODES", servers[0].url());
+    let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("job").await;
     (running, workdir)
 }
@@ -82,7 +83,7 @@ async fn term_stops_descendants_in_other_groups() {
 #[tokio::test]
 async fn term_stops_orphan_of_nested_redlatch_that_has_exited() {
     let servers = [Server::start()];
-    let script = "$TOOL --node-timeout 10s run inner sh -c \
+    let script = "redlatch --node-timeout 10s run inner sh -c \
                   'timeout 60 sh step job & until test -s job; do sleep 0.02; done'; sh step main; true";
     let (running, workdir) = start(&servers, "", RUN, script).await;
     workdir.wait_for_file("main").await;
@@ -204,7 +205,7 @@ async fn job_under_su_is_stopped() {
     }
     for signal in [Signal::TERM, Signal::KILL] {
         let servers = [Server::start()];
-        let script = "chmod 777 .; exec su -s /bin/sh nobody -c 'sh step job; true'";
+        let script = "chmod a+rwX . step; exec su -s /bin/sh nobody -c 'sh step job; true'";
         let (running, workdir) = start(&servers, "", RUN, script).await;
         running.signal(signal);
         eventually("the watchdog exits", async || watchdog(&running).is_none()).await;
@@ -221,8 +222,9 @@ async fn unkillable_child_in_new_session_is_not_reported_as_ended() {
     }
     let servers = [Server::start()];
     // Without CAP_KILL, redlatch can signal only its own user's processes, like a non-root user.
-    let before = r#"exec setpriv --bounding-set=-kill "$TOOL" "$@""#;
-    let script = "chmod 777 .; setsid setpriv --reuid 65534 --clear-groups sh step job & wait";
+    let before = r#"exec setpriv --bounding-set=-kill redlatch "$@""#;
+    let script =
+        "chmod a+rwX . step; setsid setpriv --reuid 65534 --clear-groups sh step job & wait";
     let (running, workdir) = start(&servers, before, &["run", "--ttl", "3s"], script).await;
     servers[0].command(&["SET", "k", "another"]);
     let ended = running.finish().await;
@@ -323,7 +325,7 @@ async fn own_session_is_left_alone_although_proc_self_reports_session_0() {
     }
     let before = r#"sh step others > /dev/null 2>&1 &
         awk '{ $6 = 0; print }' /proc/$$/stat > stat
-        exec unshare -Urm sh -c 'mount --bind stat /proc/$$/stat && exec "$TOOL" "$@"' sh "$@""#;
+        exec unshare -Urm sh -c 'mount --bind stat /proc/$$/stat && exec redlatch "$@"' sh "$@""#;
     let servers = [Server::start()];
     let (running, workdir) = start(&servers, before, RUN, ESCAPES[0]).await;
     workdir.wait_for_file("others").await;
@@ -337,7 +339,7 @@ async fn lock_is_kept_while_entry_of_member_blocks() {
     if skip_without_namespaces().await {
         return;
     }
-    let before = r#"mkfifo stuck; exec unshare -Urm "$TOOL" "$@""#;
+    let before = r#"mkfifo stuck; exec unshare -Urm redlatch "$@""#;
     // The member has no children, which would keep the lock too.
     let script = "trap 'mount --bind stuck /proc/$(cat job)/stat; exit 0' TERM
                   setsid sh step job 'exec sleep 600' & wait";
@@ -361,7 +363,7 @@ async fn job_is_stopped_although_entry_of_other_process_blocks() {
     }
     // The stuck process becomes a child of redlatch, so that no scan can leave it out.
     let before = r#"mkfifo stuck; setsid sh step others > /dev/null 2>&1 &
-        exec unshare -Urm sh -c "mount --bind stuck /proc/$!/stat"' && exec "$TOOL" "$@"' sh "$@""#;
+        exec unshare -Urm sh -c "mount --bind stuck /proc/$!/stat"' && exec redlatch "$@"' sh "$@""#;
     for signal in [None, Some(Signal::TERM), Some(Signal::KILL)] {
         let servers = [Server::start()];
         let task = [RUN, &["--ttl", "9s"]].concat();
@@ -391,7 +393,7 @@ async fn kill_does_not_wait_for_scan_of_many_blocked_entries() {
         r#"mkfifo stuck
         for n in $(seq {BLOCKED_COUNT}); do setsid sh step others > /dev/null 2>&1 & echo $! >> blocked; done
         exec unshare -Urm sh -c 'for pid in $(cat blocked); do mount --bind stuck /proc/$pid/stat; done
-            exec "$TOOL" "$@"' sh "$@""#
+            exec redlatch "$@"' sh "$@""#
     );
     let servers = [Server::start()];
     let task = ["run", "--ttl", "3s", "--max-hold", "3s", "--grace", "1s"];

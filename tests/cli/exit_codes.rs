@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tokio::process::Command;
-
+use crate::isolation::isolated_command;
 use crate::process::{
     Finished, Running, bare_command, redlatch, redlatch_with_timeout, run, run_on,
 };
@@ -65,12 +64,9 @@ async fn every_exit_code_in_help_occurs_as_documented() {
     let script = format!("redis-cli -u {url} del k");
     expect_code(run_on(&servers, &["run", "k", "--", "sh", "-c", &script]).await, 70);
     // With too few file descriptors, the tokio runtime cannot be created.
-    let mut starved = Command::new("sh");
-    starved.args([
-        "-c",
-        r#"exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; ulimit -n 4; exec "$0" ping"#,
-        env!("CARGO_BIN_EXE_redlatch"),
-    ]);
+    let mut starved = isolated_command("sh");
+    starved
+        .args(["-c", "exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; ulimit -n 4; exec redlatch ping"]);
     expect_code(run(starved).await, 71);
     assert!(server.foreign_lock("held", "another", secs(600)));
     expect_code(run_on(&servers, &["run", "--no-wait", "held", "--", "true"]).await, 75);

@@ -1,5 +1,6 @@
 //! `redlatch inspect`.
 
+use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch, run_on};
 use crate::support::{Fixture, Server, secs};
 use crate::workdir::WorkDir;
@@ -74,9 +75,9 @@ async fn output_never_contains_full_owner_token() {
 async fn broken_stdout_pipe_is_ignored() {
     let servers = [Server::start()];
     let inner = redlatch(&servers, &["ping"]);
-    let mut command = tokio::process::Command::new("bash");
+    let mut command = isolated_command("bash");
     command.args(["-c", r#"sleep 0 | (exec 0<&-; "$0" "$@" | true); exit ${PIPESTATUS[0]}"#]);
     command.arg(inner.as_std().get_program()).args(inner.as_std().get_args());
-    command.env("REDLATCH_NODES", servers[0].url()).kill_on_drop(true);
+    command.env("REDLATCH_NODES", servers[0].url());
     Running::start(&mut command).finish().await.assert_code(0).assert_silent();
 }

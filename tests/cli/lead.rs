@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch, run_on};
 use crate::support::{Server, eventually, with_timeout};
 use crate::workdir::{WorkDir, heartbeat_script};
@@ -217,12 +218,11 @@ async fn standby_without_terminal_ignores_reload_signals() {
     let url = servers[0].create_user("tool", "right", &["~*", "&*", "+@all"]).replace("right", "");
     assert!(servers[0].foreign_lock("job", "another", Duration::from_secs(600)));
     let password = "echo up > fetching; while ! test -e go; do sleep 0.02; done; echo right";
-    let mut command = tokio::process::Command::new("setsid");
+    let mut command = isolated_command("setsid");
     command
-        .args([env!("CARGO_BIN_EXE_redlatch"), "--json", "--node-timeout=10s", "--nodes", &url])
+        .args(["redlatch", "--json", "--node-timeout=10s", "--nodes", &url])
         .args(["--password-command", password, "lead", "job"])
-        .args(["sh", "-c", "echo up > up; exec sleep 600"])
-        .kill_on_drop(true);
+        .args(["sh", "-c", "echo up > up; exec sleep 600"]);
     let mut standby = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("fetching").await;
     RELOAD.into_iter().for_each(|signal| standby.signal(signal));
@@ -241,7 +241,8 @@ async fn standby_without_terminal_ignores_reload_signals() {
 async fn standby_exits_when_its_terminal_hangs_up() {
     let (server, workdir) = (Server::start(), WorkDir::new());
     assert!(server.foreign_lock("job", "another", Duration::from_secs(600)));
-    let line = format!("echo $$ > {}; exec redlatch lead job true", workdir.path("pid").display());
+    let line =
+        format!("echo $$ > '{}'; exec redlatch lead job true", workdir.path("pid").display());
     let mut session = crate::terminal::Session::start(&server, &line);
     session.wait_for_output("waiting for job").await;
     drop(session);

@@ -33,7 +33,7 @@ async fn assert_ended_before(end: Duration, workdir: &WorkDir) {
     for name in PROCESSES {
         let beat = workdir.last_heartbeat(name);
         assert!(beat < end, "{name} was alive at {beat:?}, but the lock expired at {end:?}");
-        workdir.wait_for_exit(&format!("{name}.pid")).await;
+        workdir.wait_until_reaped(&format!("{name}.pid")).await;
     }
 }
 

@@ -29,7 +29,9 @@ mod daemons;
 mod descendants;
 mod doctor;
 mod exit_codes;
+mod inherited;
 mod inspect;
+mod isolation;
 mod lead;
 #[cfg(target_os = "linux")]
 mod leftovers;

@@ -8,14 +8,13 @@ use crate::process::{Running, redlatch, run, run_on};
 use crate::support::{Server, eventually};
 use crate::workdir::WorkDir;
 
-const REDLATCH: &str = env!("CARGO_BIN_EXE_redlatch");
 const VARIABLE: &str = "INSIDE_REDLATCH";
 const WARNING: &str = "is held by an enclosing redlatch";
 
 /// Starts a reader of `k` that writes its variable to `up`, and runs `then` once the file `go` exists.
 async fn start_reader(servers: &[Server], workdir: &WorkDir, then: &str) -> Running {
     let script = format!("echo ${VARIABLE} > up; while ! test -e go; do sleep 0.02; done; {then}");
-    let mut command = redlatch(servers, &["run", "-s", "k", "sh", "-c", &script, REDLATCH]);
+    let mut command = redlatch(servers, &["run", "-s", "k", "sh", "-c", &script]);
     let reader = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
     reader
@@ -36,7 +35,7 @@ async fn nested_reader_goes_before_waiting_writer() {
     for servers in [1, 3].map(Server::start_many) {
         let workdir = WorkDir::new();
         // The second one has another lock between the two readers.
-        let inner = r#"set -e; run="$0 --node-timeout 10s run"
+        let inner = r#"set -e; run="redlatch --node-timeout 10s run"
             $run -s k echo one; $run other $run -s -n k echo two; $run -s --wait 10m k echo three"#;
         let reader = start_reader(&servers, &workdir, inner).await;
         let writer = start_writer(&servers).await;
@@ -76,7 +75,7 @@ async fn wait_for_enclosing_lock_warns_once_even_with_quiet() {
     ];
     for (outer, inner) in cases {
         let servers = [Server::start()];
-        let args = [outer, &["k", REDLATCH, "-q", "--node-timeout=10s"], inner, &["k", "true"]];
+        let args = [outer, &["k", "redlatch", "-q", "--node-timeout=10s"], inner, &["k", "true"]];
         let mut running = Running::start(&mut redlatch(&servers, &args.concat()));
         running.wait_for_stderr(WARNING).await;
         running.signal(Signal::TERM);
@@ -90,7 +89,7 @@ async fn wait_for_same_key_under_other_prefix_does_not_warn() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let _holder = start_reader(&servers, &workdir, "").await;
     let args =
-        ["--key-prefix=app:", "run", "k", REDLATCH, "--node-timeout=10s", "run", "k", "true"];
+        ["--key-prefix=app:", "run", "k", "redlatch", "--node-timeout=10s", "run", "k", "true"];
     let mut running = Running::start(&mut redlatch(&servers, &args));
     running.wait_for_stderr("waiting for k").await;
     fs::write(workdir.path("go"), "").unwrap();

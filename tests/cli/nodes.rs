@@ -1,5 +1,6 @@
 //! Selecting and reaching the servers, and keeping their passwords out of the output.
 
+use crate::isolation::isolated_command;
 use crate::process::{bare_command, redlatch, run, run_on};
 use crate::support::{Proxy, Server, secs};
 use crate::workdir::WorkDir;
@@ -92,13 +93,13 @@ async fn nodes_are_exported_to_command_unless_hidden() {
 
 #[tokio::test]
 async fn nested_redlatch_works_unless_nodes_are_hidden() {
-    let (servers, inner) = ([Server::start()], env!("CARGO_BIN_EXE_redlatch"));
-    run_on(&servers, &["run", "k", inner, "ping"]).await.assert_code(0).assert_stdout(" ms");
-    run_on(&servers, &["lead", "k", inner, "run", "other", "echo", "ran"])
+    let servers = [Server::start()];
+    run_on(&servers, &["run", "k", "redlatch", "ping"]).await.assert_code(0).assert_stdout(" ms");
+    run_on(&servers, &["lead", "k", "redlatch", "run", "other", "echo", "ran"])
         .await
         .assert_code(0)
         .assert_stdout("ran");
-    let ended = run_on(&servers, &["run", "--hide-nodes", "k", inner, "ping"]).await;
+    let ended = run_on(&servers, &["run", "--hide-nodes", "k", "redlatch", "ping"]).await;
     ended.assert_code(64).assert_stderr("--hide-nodes");
 }
 
@@ -185,7 +186,7 @@ async fn password_command_works_when_sigchld_is_ignored() {
     let servers = [Server::start()];
     let url = servers[0].create_user("ann", "right", &["~*", "&*", "+@all"]).replace("right", "");
     let inner = bare_command(&["--password-command", "echo right", "--nodes", &url, "ping"]);
-    let mut command = tokio::process::Command::new("env");
+    let mut command = isolated_command("env");
     command.arg("--ignore-signal=CHLD").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args());
     run(command).await.assert_code(0);

@@ -1,6 +1,5 @@
 //! Helpers that run the `redlatch` binary and check its output.
 
-use std::ffi::OsStr;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
@@ -9,6 +8,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
+use crate::isolation::{BINARY, isolated_command};
 use crate::support::{Server, with_timeout};
 
 /// Builds a `redlatch` command for `servers`, with a node timeout long enough for a loaded machine.
@@ -24,18 +24,11 @@ pub(crate) fn redlatch_with_timeout(timeout: &str, servers: &[Server], args: &[&
     command
 }
 
-/// Builds a `redlatch` command with no servers and no inherited `REDLATCH_*` variables.
+/// Builds a `redlatch` command with no servers.
 pub(crate) fn bare_command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_redlatch"));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| is_redlatch_var(name)) {
-        command.env_remove(name);
-    }
-    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+    let mut command = isolated_command(BINARY);
+    command.args(args);
     command
-}
-
-fn is_redlatch_var(variable: &OsStr) -> bool {
-    variable.to_string_lossy().starts_with("REDLATCH_")
 }
 
 /// The exit code and output of a finished process.

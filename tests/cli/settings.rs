@@ -171,8 +171,7 @@ async fn misspelt_variable_warns_with_suggestion() {
     ended.assert_stderr("redlatch_key_prefix: did you mean REDLATCH_KEY_PREFIX?");
     assert_eq!(ended.err.lines().count(), 2, "{ended:?}");
     // The variables that redlatch exports to a job cause no warning in a nested redlatch.
-    let inner = env!("CARGO_BIN_EXE_redlatch");
-    run_on(&servers, &["run", "--pass-nodes", "k", inner, "inspect", "j"])
+    run_on(&servers, &["run", "--pass-nodes", "k", "redlatch", "inspect", "j"])
         .await
         .assert_code(1)
         .assert_no_stderr();

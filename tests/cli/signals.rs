@@ -4,6 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 
 use rustix::process::{Pid, Signal, getuid, kill_process, test_kill_process};
 
+use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
@@ -159,10 +160,10 @@ async fn inherited_ignored_signal_stays_ignored() {
     let script = "echo up > up; while ! test -e stop; do sleep 0.02; done";
     let inner = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     // Ignore HUP as `nohup` does. The shell then execs redlatch, so the signal below goes to redlatch.
-    let mut command = tokio::process::Command::new("sh");
+    let mut command = isolated_command("sh");
     command.args(["-c", r#"trap "" HUP; exec "$0" "$@""#]).arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
-    let running = Running::start(workdir.apply_to(&mut command).kill_on_drop(true));
+    let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("up").await;
     running.signal(Signal::HUP);
     std::fs::write(workdir.path("stop"), "").unwrap();
@@ -239,10 +240,10 @@ async fn unkillable_process_prevents_release() {
     let args = ["run", "--ttl", "600s", "--grace", "1s", "k", "--", "sh", "-c", script];
     let inner = redlatch(&servers, &args);
     // Without CAP_KILL, redlatch can signal only its own user's processes, like a non-root user.
-    let mut command = tokio::process::Command::new("setpriv");
+    let mut command = isolated_command("setpriv");
     command.arg("--bounding-set=-kill").arg(inner.as_std().get_program());
     command.args(inner.as_std().get_args()).env("REDLATCH_NODES", servers[0].url());
-    let ended = Running::start(command.kill_on_drop(true)).finish().await;
+    let ended = Running::start(&mut command).finish().await;
     let survivor = Pid::from_raw(ended.out.trim().parse().unwrap()).unwrap();
     kill_process(survivor, Signal::KILL).unwrap();
     ended.assert_code(0).assert_stderr("a process of the command is still running after KILL");

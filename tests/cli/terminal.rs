@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStdin, ChildStdout};
 
 use crate::descendants::{STEP, alive, skip_without_namespaces};
+use crate::isolation::isolated_command;
 use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::WorkDir;
 
@@ -20,16 +21,15 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn start(server: &Server, line: &str) -> Self {
-        let line = line.replace("redlatch ", concat!(env!("CARGO_BIN_EXE_redlatch"), " "));
-        let mut command = Command::new("script");
-        command.args(["-qec", &line, "/dev/null"]).env("REDLATCH_NODES", server.url());
+        let mut command = isolated_command("script");
+        command.args(["-qec", line, "/dev/null"]).env("REDLATCH_NODES", server.url());
         command
             .env("REDLATCH_NODE_TIMEOUT", "10s")
             .env("TERM", "xterm")
             .env("SHELL", "/bin/bash")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn().expect("`script` is installed");
+        let mut child = command.spawn().expect("`script` is installed");
         let keyboard = child.stdin.take().unwrap();
         let screen = child.stdout.take().unwrap();
         Self { child, keyboard, screen, seen: String::new() }
@@ -317,7 +317,7 @@ async fn ctrl_c_and_kill_on_terminal_stop_descendants_in_other_groups() {
         std::fs::write(workdir.path("step"), STEP).unwrap();
         let job = "timeout 60 sh step job & read line; kill -KILL $PPID; wait";
         let directory = workdir.path("").display().to_string();
-        let line = format!("cd {directory}; redlatch run --grace 200ms k sh -c '{job}'; exit");
+        let line = format!("cd '{directory}'; redlatch run --grace 200ms k sh -c '{job}'; exit");
         let mut session = Session::start(&server, &line);
         workdir.wait_for_file("job").await;
         session.type_keys(keys).await;

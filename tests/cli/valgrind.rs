@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use crate::isolation::{BINARY, isolated_command};
 use crate::support::Server;
 
 /// valgrind unmaps the vDSO, through which rustix reads the clocks, but the kernel still reports its address.
@@ -11,8 +12,9 @@ fn lock_is_acquired_under_valgrind() {
         return Server::skip("valgrind is not installed");
     }
     let server = Server::start();
-    let output = Command::new("valgrind")
-        .args(["--quiet", "--tool=none", env!("CARGO_BIN_EXE_redlatch")])
+    let output = isolated_command("valgrind")
+        .into_std()
+        .args(["--quiet", "--tool=none", BINARY])
         .args([
             "--node-timeout",
             "60s",

@@ -45,13 +45,33 @@ impl WorkDir {
         metadata.modified().unwrap().duration_since(UNIX_EPOCH).unwrap()
     }
 
-    /// Waits until the process whose PID is in `file` no longer exists.
+    /// Waits until the process whose PID is in `file` has exited. An orphan stays a zombie if PID 1 does not reap it, as in
+    /// many containers.
     pub(crate) async fn wait_for_exit(&self, file: &str) {
-        let pid = self.read(file).trim().parse().expect("the file contains a PID");
-        let pid = Pid::from_raw(pid).expect("PID is not 0");
-        eventually("the process is gone", async || test_kill_process(pid) == Err(Errno::SRCH))
-            .await;
+        let pid = self.pid(file);
+        eventually("the process exits", async || is_reaped(pid) || is_zombie(pid)).await;
     }
+
+    /// Like [`wait_for_exit`](Self::wait_for_exit), for a process that redlatch must reap.
+    pub(crate) async fn wait_until_reaped(&self, file: &str) {
+        let pid = self.pid(file);
+        eventually("the process is reaped", async || is_reaped(pid)).await;
+    }
+
+    fn pid(&self, file: &str) -> Pid {
+        let pid = self.read(file).trim().parse().expect("the file contains a PID");
+        Pid::from_raw(pid).expect("PID is not 0")
+    }
+}
+
+fn is_reaped(pid: Pid) -> bool {
+    test_kill_process(pid) == Err(Errno::SRCH)
+}
+
+/// Always false on systems without `/proc`.
+fn is_zombie(pid: Pid) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid()));
+    stat.is_ok_and(|stat| stat.contains(") Z "))
 }
 
 /// Kills the processes that still run in this directory. A script that waits for a file here would never end otherwise.

@@ -1,12 +1,11 @@
 //! Shell command lines that were written for the CLI of b898d96. Together they cover all its options and variables.
 
-use std::env;
 use std::path::Path;
-use std::process::Stdio;
 
 use rustix::process::Signal;
 use tokio::process::Command;
 
+use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch};
 use crate::support::{Server, eventually, with_timeout};
 
@@ -159,11 +158,9 @@ async fn assert_compatible(lines: &[Line]) {
 }
 
 fn shell(line: &str, [server, down]: &[Server; 2], home: &Path) -> Command {
-    let command = Path::new(env!("CARGO_BIN_EXE_redlatch")).parent().unwrap();
-    let path = format!("{}:{}", command.display(), env::var("PATH").unwrap_or_default());
-    let mut shell = Command::new("sh");
-    shell.args(["-c", line]).current_dir(home).stdin(Stdio::null()).kill_on_drop(true);
-    shell.env("PATH", path).env("REDLATCH_NODES", server.url()).env("SERVER", server.url());
+    let mut shell = isolated_command("sh");
+    shell.args(["-c", line]).current_dir(home);
+    shell.env("REDLATCH_NODES", server.url()).env("SERVER", server.url());
     shell.env("LOGIN", format!("redis://tool:@{}", server.name()));
     shell.env("DOWN", down.url());
     // Long enough for a loaded machine.

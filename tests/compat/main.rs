@@ -15,6 +15,8 @@
 )]
 #![allow(dead_code, unused_imports, unused_macros, reason = "other suites share `support`")]
 
+#[path = "../cli/isolation.rs"]
+mod isolation;
 #[path = "../cli/process.rs"]
 mod process;
 #[path = "../support/mod.rs"]
