@@ -55,11 +55,11 @@ impl SimClusterConnection {
             if result.is_ok() {
                 break;
             }
+            self.server.on_resend(args);
             if self.server.sim.randomly_reject_resend() {
-                // The remaining retries are all rejected, although an earlier try may have run.
+                // The remaining retries are all rejected, although an earlier try may have run or may still run.
                 return parse_redis_value(b"-CLUSTERDOWN The cluster is down\r\n");
             }
-            self.server.on_resend(args);
             result = self.try_send(cmd).await;
         }
         result

@@ -64,10 +64,10 @@ const FEW_SEEDS: Range<u64> = 0..2;
 /// The seeds of `scripts/test`. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
 /// Seeds that once failed, or that detect a fault which [`SEEDS`] miss. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 28] = [
+const REGRESSION_SEEDS: [u64; 29] = [
     18, 35, 64, 157, 187, 262, 333, 433, 649, 1184, 1253, 2081, 4548, 5625, 89067, 910_447,
     911_661, 920_544, 1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805, 2_710_496, 3_100_525,
-    3_101_135, 4_100_372, 5_200_993,
+    3_101_135, 4_100_372, 5_200_993, 5_218_193,
 ];
 
 #[test]
