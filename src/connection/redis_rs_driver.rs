@@ -108,11 +108,11 @@ impl RedisRsDriver {
     }
 
     /// Runs until the connection is no longer needed, or a reply does not match its request. Retires a cluster
-    /// connection if a request has timed out and the masters have changed.
+    /// connection if a request has timed out and a shard with a new master does not reply.
     pub(super) async fn run(mut self) {
         let node_timeout = self.connection.context.node_timeout;
         let overdue = self.overdue.clone();
-        let failover = self.transport.clone().masters_changed(&overdue, node_timeout);
+        let failover = self.transport.clone().missed_failover(&overdue, node_timeout);
         tokio::select! {
             biased;
             () = poll_fn(|cx| self.poll(cx)) => return,

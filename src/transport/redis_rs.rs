@@ -17,7 +17,7 @@
 //!   (`Retention` in `connection/pipeline.rs`).
 //! - A cluster client does not refresh its slots after `CLUSTERDOWN`. The crate replaces the connection.
 //! - Nor does it refresh them after a timeout. While such a request is unanswered, the crate queries the masters, and replaces
-//!   the connection if they have changed (`cluster_masters.rs`).
+//!   the connection if a shard with a new master does not reply on it (`cluster_masters.rs`).
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
 //!   (`GatedResolver` in `cluster.rs`).
@@ -177,11 +177,16 @@ impl RedisRsConnection {
         self.send(cmds).await
     }
 
-    /// Completes if this is a cluster connection whose masters have changed. Checks that when `overdue` is notified.
-    pub(crate) async fn masters_changed(self, overdue: &Notify, node_timeout: Duration) {
+    /// Completes if this is a cluster connection that has not followed a failover. Checks that when `overdue` is notified.
+    pub(crate) async fn missed_failover(self, overdue: &Notify, node_timeout: Duration) {
         #[cfg(feature = "cluster")]
         if let Self::Cluster(cluster) = self {
-            return super::cluster_masters::wait_for_change(cluster, overdue, node_timeout).await;
+            return super::cluster_masters::wait_for_missed_failover(
+                cluster,
+                overdue,
+                node_timeout,
+            )
+            .await;
         }
         #[cfg(not(feature = "cluster"))]
         let _ = (overdue, node_timeout);

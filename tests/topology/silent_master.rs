@@ -49,10 +49,42 @@ async fn assert_renewal_follows_failover(cluster: &Cluster, node: Node) {
 async fn timed_out_renewal_causes_no_reconnect_if_masters_are_unchanged() {
     let cluster = Cluster::with_masters(3);
     let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
-    let [first, master, third] = &cluster.servers[..] else { panic!("there are three servers") };
-    let checks = || cluster_commands(first) + cluster_commands(third);
-    let (accepted, checks_before) = (first.accepted(), checks());
-    beside_traffic(&manager, async {
+    assert_pause_causes_no_reconnect(&cluster, &manager, &events).await;
+    with_timeout(guard.release()).await.unwrap();
+}
+
+#[tokio::test]
+async fn timed_out_renewal_causes_no_reconnect_after_planned_failover_of_other_shard() {
+    let cluster = Cluster::with_replicas(3);
+    for server in &cluster.servers {
+        // The paused master must not be replaced.
+        server.command(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
+    }
+    let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
+    let old_master = cluster.master_for(OTHER_KEY);
+    cluster.replica_of(old_master).command(&["CLUSTER", "FAILOVER"]);
+    eventually("the master is demoted", async || replication_info(old_master, "role") == "slave")
+        .await;
+    eventually("the manager uses the new master", async || {
+        manager.lock(OTHER_KEY).try_acquire().await.is_ok()
+    })
+    .await;
+    events.wait_for_renewals(2).await;
+    assert_pause_causes_no_reconnect(&cluster, &manager, &events).await;
+    with_timeout(guard.release()).await.unwrap();
+}
+
+/// Pauses the master of [`KEY`] until a renewal has timed out and the manager has checked the masters.
+async fn assert_pause_causes_no_reconnect(
+    cluster: &Cluster,
+    manager: &LockManager,
+    events: &Events,
+) {
+    let [_, master, third, ..] = &cluster.servers[..] else { panic!("there are three masters") };
+    let others = cluster.servers.iter().filter(|server| server.port() != master.port());
+    let checks = || others.clone().map(cluster_commands).sum::<u64>();
+    let (accepted, checks_before) = (third.accepted(), checks());
+    beside_traffic(manager, async {
         master.pause();
         eventually("a renewal times out", async || events.failures() > 0).await;
         eventually("the masters are checked twice", async || checks() >= checks_before + 2).await;
@@ -60,8 +92,7 @@ async fn timed_out_renewal_causes_no_reconnect_if_masters_are_unchanged() {
         events.wait_for_renewals(2).await;
     })
     .await;
-    assert_eq!(first.accepted(), accepted);
-    with_timeout(guard.release()).await.unwrap();
+    assert_eq!(third.accepted(), accepted);
 }
 
 #[tokio::test]
