@@ -3,7 +3,7 @@
 //!
 //! The codes and messages are those of Redis 6.2, 7.0, 7.2 and 8, and of Valkey 8 and 9.
 
-use std::{borrow::Cow, fmt::Display, io, sync::Arc, time::Duration};
+use std::{borrow::Cow, io, sync::Arc, time::Duration};
 
 use redis::{ErrorKind, RedisError};
 
@@ -312,8 +312,17 @@ fn normalize_auth_error(error: RedisError) -> RedisError {
     (ErrorKind::AuthenticationFailed, "Password authentication failed", reply).into()
 }
 
-fn describe(error: &RedisError) -> &dyn Display {
-    if has_code(error, &["WRONGTYPE"]) { &WRONG_TYPE } else { error }
+fn describe(error: &RedisError) -> String {
+    match error_code(error) {
+        Some("WRONGTYPE") => WRONG_TYPE.to_owned(),
+        // A cluster connection also returns this code, once it has used up its retries.
+        Some("MOVED") => format!(
+            "the server is part of a cluster and does not serve this key (MOVED {}): use a `redis-cluster://` URL or a \
+             cluster pool; if you already do, retry when the failover or resharding has ended",
+            error.detail().unwrap_or_default()
+        ),
+        _ => error.to_string(),
+    }
 }
 
 /// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.

@@ -506,3 +506,15 @@ async fn list_and_preflight_report_cluster_down() {
     assert!(checks.contains(&"no-answer"), "{preflight}");
     guard.forget();
 }
+
+#[tokio::test]
+async fn standalone_url_of_cluster_server_fails_with_advice_on_scheme() {
+    let cluster = Cluster::with_masters(3);
+    let (other, master) = (cluster.master_for("b"), cluster.master_for("k"));
+    let manager = LockManager::single(other.url()).node_timeout(secs(10)).build().unwrap();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    assert!(error.is_unavailable(), "{error:?}");
+    for text in ["part of a cluster", "`redis-cluster://`", "MOVED", &master.name()] {
+        assert!(error.to_string().contains(text), "{text:?} is not in {error}");
+    }
+}
