@@ -358,8 +358,8 @@ impl Display for ShortCause<'_> {
             Error::Unavailable { reached, nodes, unheard, .. } => {
                 match (nodes.len(), reached + nodes.len() + unheard) {
                     (0, _) => f.write_str("too few nodes answered"),
-                    (_, 1) => f.write_str("the node is unreachable"),
-                    (failed, all) => write!(f, "{failed} of {all} nodes unreachable"),
+                    (_, 1) => f.write_str("the node is unavailable"),
+                    (failed, all) => write!(f, "{failed} of {all} nodes unavailable"),
                 }
             }
             Error::ValidityExpired { .. } => f.write_str("granted too late"),
@@ -689,8 +689,8 @@ mod tests {
             (held(Some("db1"), false), "held by \"db1\""),
             (held(None, false), "held by another owner"),
             (held(None, true), "marked as done"),
-            (unavailable_with(1, 0, 0), "the node is unreachable"),
-            (unavailable_with(2, 1, 1), "1 of 3 nodes unreachable"),
+            (unavailable_with(1, 0, 0), "the node is unavailable"),
+            (unavailable_with(2, 1, 1), "1 of 3 nodes unavailable"),
             (unanswered, "too few nodes answered"),
             (Error::ValidityExpired { key: "k".into(), ttl, elapsed }, "granted too late"),
             (Error::Closed, "the lock manager is closed"),

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::thread::spawn;
 
-use redlatch::{Error, LockManager, LockManagerBuilder};
+use redlatch::{Error, LockManager, LockManagerBuilder, Retry};
 
 use crate::support::{LONG_TTL, Proxy, Server, error_messages, millis, secs, with_timeout};
 
@@ -121,6 +121,19 @@ async fn assert_acquire_gives_up(faulty: Faulty) {
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
     faulty.assert_reported(&error, 0);
     assert_eq!(faulty.contents(), before);
+}
+
+#[tokio::test]
+async fn exhausted_retries_report_nodes_that_reply_with_errors_as_unavailable() {
+    for (count, cause) in [(1, "(the node is unavailable)"), (3, " of 3 nodes unavailable)")] {
+        for faulty in [server_out_of_memory(count), read_only_replica(count)] {
+            let retry = Retry::jittered(millis(1), millis(1)).max_retries(1);
+            let manager =
+                faulty.builder(&[]).outage_patience(LONG_TTL).retry(retry).build().unwrap();
+            let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
+            assert!(error.to_string().ends_with(cause), "{error}");
+        }
+    }
 }
 
 async fn assert_try_acquire_fails(faulty: Faulty) {
