@@ -40,11 +40,12 @@ impl SimClusterConnection {
         let args = take_command(&mut cmd.get_packed_command()).expect("a complete command");
         // From here on, the crate cannot withdraw the command.
         self.server.on_send(&args, Process::current().as_ref());
-        let (oracle, owner) = (&self.server.sim.oracle, claimed_by(&args));
-        let manager = owner.as_ref().and_then(|owner| oracle.manager_of(owner));
+        let oracle = &self.server.sim.oracle;
+        // The claim may no longer be open when the call returns.
+        let manager = claimed_by(&args).and_then(|owner| oracle.manager_of(&owner));
         let result = self.send_with_retries(cmd, &args).await;
-        if let Some((owner, manager)) = owner.zip(manager) {
-            oracle.on_call_return(&self.server.name, &owner, &manager);
+        if let Some(manager) = manager {
+            oracle.on_call_return(&self.server.name, &args, &manager);
         }
         result
     }

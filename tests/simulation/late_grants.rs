@@ -9,16 +9,18 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use super::oracle::Oracle;
+use super::{oracle::Oracle, server::claimed_by};
 use crate::{LockManager, OwnerToken, engine::Engine, rt::lock};
+
+/// A server, and the arguments of a command that was sent to it.
+type SentCommand = (String, Vec<Vec<u8>>);
 
 #[derive(Default)]
 pub(super) struct LateGrants {
     managers: Vec<Weak<Engine>>,
-    /// The server and owner of each late grant.
-    granted: BTreeSet<(String, String)>,
-    /// The server and owner of each call that returned after its manager was closed or dropped.
-    returned_after_close: BTreeSet<(String, String)>,
+    granted: BTreeSet<SentCommand>,
+    /// The commands whose call returned after their manager was closed or dropped.
+    returned_after_close: BTreeSet<SentCommand>,
 }
 
 impl Oracle {
@@ -35,23 +37,23 @@ impl Oracle {
         managers.into_iter().find(|manager| manager.upgrade().is_some_and(has_claim))
     }
 
-    pub(super) fn on_late_grant(&self, server: &str, owner: &OwnerToken) {
-        lock(&self.state).late_grants.granted.insert(entry(server, owner));
+    pub(super) fn on_late_grant(&self, server: &str, args: &[Vec<u8>]) {
+        lock(&self.state).late_grants.granted.insert((server.to_owned(), args.to_vec()));
     }
 
     /// Called when a cluster connection returns the result of a command that may have set the key.
-    pub(super) fn on_call_return(&self, server: &str, owner: &OwnerToken, manager: &Weak<Engine>) {
+    pub(super) fn on_call_return(&self, server: &str, args: &[Vec<u8>], manager: &Weak<Engine>) {
         if manager.upgrade().is_none_or(|engine| engine.check_open().is_err()) {
-            lock(&self.state).late_grants.returned_after_close.insert(entry(server, owner));
+            lock(&self.state)
+                .late_grants
+                .returned_after_close
+                .insert((server.to_owned(), args.to_vec()));
         }
     }
 
     pub(super) fn has_late_grant_after_close(&self, server: &str, owner: &OwnerToken) -> bool {
-        let (grants, entry) = (&lock(&self.state).late_grants, entry(server, owner));
-        grants.granted.contains(&entry) && grants.returned_after_close.contains(&entry)
+        let grants = &lock(&self.state).late_grants;
+        let mut exempt = grants.granted.intersection(&grants.returned_after_close);
+        exempt.any(|(name, args)| name == server && claimed_by(args).as_ref() == Some(owner))
     }
-}
-
-fn entry(server: &str, owner: &OwnerToken) -> (String, String) {
-    (server.to_owned(), owner.as_str().to_owned())
 }

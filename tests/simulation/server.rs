@@ -241,6 +241,12 @@ impl Server {
         }
         drop(state);
         let response = self.execute(conn, &call);
+        if call.is_resent
+            && matches!(response, Response::Granted { .. })
+            && self.oracle().is_released_on_conn(&self.name, conn, &call.owner)
+        {
+            self.oracle().on_late_grant(&self.name, args);
+        }
         match (&response, call.script) {
             (_, Some(_)) => {
                 let request_id = text(args, args.len() - 1).expect("a command is not empty");
@@ -314,8 +320,6 @@ impl Server {
         let is_granted = matches!(response, Response::Granted { .. });
         if is_granted && oracle.is_released_on_other_conn(&self.name, conn, owner) {
             oracle.exempt(owner);
-        } else if is_granted && oracle.is_released_on_conn(&self.name, conn, owner) {
-            oracle.on_late_grant(&self.name, owner);
         }
     }
 

@@ -18,6 +18,8 @@ pub(in crate::simulation) struct Observations {
     races: Races,
     /// The turns that were given up, by server and start of the request.
     left_turns: BTreeSet<(String, u64)>,
+    /// The attempts that a server has granted, by start of the request and proposed token.
+    granted_attempts: BTreeSet<(u64, u64)>,
     has_stale_turn: bool,
 }
 
@@ -41,9 +43,18 @@ impl Observations {
                 self.left_turns.insert((server.to_owned(), since));
             }
             (
-                Command::Acquire { precedence: Precedence::Request { since }, .. },
+                Command::Acquire { precedence: Precedence::Request { since }, proposal, .. },
+                Response::Granted { .. },
+            ) => {
+                self.granted_attempts.insert((since, proposal));
+            }
+            (
+                Command::Acquire { precedence: Precedence::Request { since }, proposal, .. },
                 Response::Refused { conflict: Conflict::HasTurn, .. },
-            ) => self.has_stale_turn |= self.left_turns.contains(&(server.to_owned(), since)),
+            ) => {
+                self.has_stale_turn |= self.granted_attempts.contains(&(since, proposal))
+                    && self.left_turns.contains(&(server.to_owned(), since))
+            }
             _ => {}
         }
     }
@@ -59,7 +70,8 @@ impl Oracle {
         lock(&self.state).progress.highest_counter
     }
 
-    /// Whether a server has given the turn to a request that had already given it up there.
+    /// Whether a server has given the turn to a request that had already given it up there, after other servers
+    /// had granted the same attempt.
     pub(super) fn has_stale_turn(&self) -> bool {
         lock(&self.state).progress.has_stale_turn
     }
