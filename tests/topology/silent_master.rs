@@ -83,10 +83,10 @@ async fn assert_pause_causes_no_reconnect(
     let [_, master, third, ..] = &cluster.servers[..] else { panic!("there are three masters") };
     let others = cluster.servers.iter().filter(|server| server.port() != master.port());
     let checks = || others.clone().map(cluster_commands).sum::<u64>();
-    let (accepted, checks_before) = (third.accepted(), checks());
+    let (accepted, checks_before, failures) = (third.accepted(), checks(), events.failures());
     beside_traffic(manager, async {
         master.pause();
-        eventually("a renewal times out", async || events.failures() > 0).await;
+        eventually("a renewal times out", async || events.failures() > failures).await;
         eventually("the masters are checked twice", async || checks() >= checks_before + 2).await;
         master.resume();
         events.wait_for_renewals(2).await;
