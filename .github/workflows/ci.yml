@@ -38,8 +38,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
-      - env: { RUST_TEST_THREADS: 10 }
-        run: |
+      - run: |
           ulimit -Sn 256 # the default of macOS
           ./scripts/test
 
