@@ -177,7 +177,8 @@ impl RedisRsConnection {
         self.send(cmds).await
     }
 
-    /// Completes if this is a cluster connection that has not followed a failover. Checks that when `overdue` is notified.
+    /// Completes if this is a cluster connection on which a shard with a new master does not reply. Checks that when
+    /// `overdue` is notified.
     pub(crate) async fn missed_failover(self, overdue: &Notify, node_timeout: Duration) {
         #[cfg(feature = "cluster")]
         if let Self::Cluster(cluster) = self {
