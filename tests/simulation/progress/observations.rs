@@ -53,7 +53,7 @@ impl Observations {
                 Response::Refused { conflict: Conflict::HasTurn, .. },
             ) => {
                 self.has_stale_turn |= self.granted_attempts.contains(&(since, proposal))
-                    && self.left_turns.contains(&(server.to_owned(), since))
+                    && self.left_turns.contains(&(server.to_owned(), since));
             }
             _ => {}
         }
