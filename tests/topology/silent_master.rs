@@ -65,8 +65,12 @@ async fn timed_out_renewal_causes_no_reconnect_after_planned_failover_of_other_s
     cluster.replica_of(old_master).command(&["CLUSTER", "FAILOVER"]);
     eventually("the master is demoted", async || replication_info(old_master, "role") == "slave")
         .await;
-    eventually("the manager uses the new master", async || {
-        manager.lock(OTHER_KEY).try_acquire().await.is_ok()
+    // redis-rs can get outdated slots from another server. Its next refresh would then wait for the paused master.
+    let errors = || old_master.query::<String>(&["INFO", "errorstats"]);
+    eventually("the manager is no longer redirected", async || {
+        let errors_before = errors();
+        let Ok(other) = manager.lock(OTHER_KEY).try_acquire().await else { return false };
+        other.release().await.is_ok() && errors() == errors_before
     })
     .await;
     events.wait_for_renewals(2).await;
