@@ -7,7 +7,7 @@ use crate::process::{
     Finished, Running, bare_command, redlatch, redlatch_with_timeout, run, run_on,
 };
 use crate::support::{Server, eventually, secs};
-use crate::workdir::WorkDir;
+use crate::workdir::{WorkDir, is_zombie};
 
 #[tokio::test]
 async fn run_exits_with_code_of_command() {
@@ -98,9 +98,8 @@ async fn zombie_is_not_reported_as_leftover_process() {
     let mut command = redlatch(&servers, &["run", "k", "--", "sh", "-c", script]);
     let running = Running::start(workdir.apply_to(&mut command));
     workdir.wait_for_file("pid").await;
-    let stat = format!("/proc/{}/stat", workdir.read("pid").trim());
-    let is_zombie = || std::fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") Z "));
-    eventually("the child is a zombie", async || is_zombie()).await;
+    let pid = workdir.pid("pid");
+    eventually("the child is a zombie", async || is_zombie(pid)).await;
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0).assert_silent();
 }

@@ -58,7 +58,7 @@ impl WorkDir {
         eventually("the process is reaped", async || is_reaped(pid)).await;
     }
 
-    fn pid(&self, file: &str) -> Pid {
+    pub(crate) fn pid(&self, file: &str) -> Pid {
         let pid = self.read(file).trim().parse().expect("the file contains a PID");
         Pid::from_raw(pid).expect("PID is not 0")
     }
@@ -69,7 +69,7 @@ fn is_reaped(pid: Pid) -> bool {
 }
 
 /// Always false on systems without `/proc`.
-fn is_zombie(pid: Pid) -> bool {
+pub(crate) fn is_zombie(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid()));
     stat.is_ok_and(|stat| stat.contains(") Z "))
 }
