@@ -49,7 +49,7 @@ impl Host {
         write_executable(&path, &format!("#!/bin/sh\n{text}\n"));
     }
 
-    /// Makes the page's paths relative, because it does not quote them and the temporary directory's can contain spaces.
+    /// Makes the page's paths relative, because they are unquoted and an absolute path could contain spaces.
     fn here(text: &str) -> String {
         text.replace("/usr/local", ".").replace("/etc", ".")
     }

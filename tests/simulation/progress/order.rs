@@ -5,7 +5,7 @@
 //! 1. Those of [`waiting`](super::waiting).
 //! 2. Each waiter has waited for long enough to request the turn.
 //! 3. Each hold lasts long enough for all waiters to request the turn again, because a node records only one waiter.
-//! 4. No waiter gets the turn on a node after giving it up there. That command does not wait for the `PING` on an idle
+//! 4. No waiter gets the turn on a node after giving it up there. `LeaveTurn` does not wait for the `PING` on an idle
 //!    connection, so it can overtake the acquire. The stale turn keeps the next waiter from being recorded on that node, and
 //!    the order is not checked from then on.
 
