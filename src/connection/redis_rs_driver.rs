@@ -14,7 +14,7 @@ use std::{
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::Cmd;
 use smallvec::SmallVec;
-use tokio::{sync::Notify, task::unconstrained};
+use tokio::task::unconstrained;
 
 use super::{
     Shared,
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     protocol::error::Failure,
     rt::{clock, lock},
-    transport::redis_rs::RedisRsConnection,
+    transport::redis_rs::{Activity, RedisRsConnection},
     types::SmallList,
 };
 
@@ -46,8 +46,7 @@ pub(super) struct RedisRsDriver {
     calls: Calls,
     timer: RequestTimer,
     deferred: Deferred,
-    /// Notified while a request that has timed out is unanswered. The timer wakes the driver once per node timeout then.
-    overdue: Arc<Notify>,
+    activity: Arc<Activity>,
 }
 
 /// A redis-rs call, which yields the request's sequence number and its replies.
@@ -103,16 +102,16 @@ impl RedisRsDriver {
         let calls = Calls::default();
         let timer = RequestTimer::new();
         let deferred = Deferred::default();
-        let overdue = Arc::default();
-        Self { shared, connection, transport, max_in_flight, calls, timer, deferred, overdue }
+        let activity = Arc::default();
+        Self { shared, connection, transport, max_in_flight, calls, timer, deferred, activity }
     }
 
     /// Runs until the connection is no longer needed, or a reply does not match its request. Retires a cluster
-    /// connection if a request has timed out and a shard with a new master does not reply.
+    /// connection if a request has timed out and a shard whose master has changed does not reply.
     pub(super) async fn run(mut self) {
         let node_timeout = self.connection.context.node_timeout;
-        let overdue = self.overdue.clone();
-        let failover = self.transport.clone().missed_failover(&overdue, node_timeout);
+        let activity = self.activity.clone();
+        let failover = self.transport.clone().missed_failover(&activity, node_timeout);
         tokio::select! {
             biased;
             () = poll_fn(|cx| self.poll(cx)) => return,
@@ -155,12 +154,13 @@ impl RedisRsDriver {
             if new_calls.is_empty() {
                 self.timer.check(&connection, &mut pipeline, cx, &mut self.deferred);
                 if pipeline.status.is_open() && pipeline.queue.timed_out_count() > 0 {
-                    self.overdue.notify_one();
+                    self.activity.overdue.notify_one();
                 }
                 pipeline.driver_waker = Some(cx.waker().clone());
                 return Ok(if pipeline.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }
             drop(pipeline);
+            self.activity.used.notify_one();
             for mut call in new_calls {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),

@@ -16,8 +16,9 @@
 //!   unless it refreshes its slots, and the kernel may still deliver the command. So the crate keeps the connection open
 //!   (`Retention` in `connection/pipeline.rs`).
 //! - A cluster client does not refresh its slots after `CLUSTERDOWN`. The crate replaces the connection.
-//! - Nor does it refresh them after a timeout. While such a request is unanswered, the crate queries the masters, and replaces
-//!   the connection if a shard with a new master does not reply on it (`cluster_masters.rs`).
+//! - Nor does it refresh them after a timeout, or while it is idle. The crate queries the masters while the connection is in
+//!   use. It replaces the connection if a request is overdue, and a shard whose master has ever changed does not reply on it
+//!   (`cluster_masters.rs`).
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
 //!   (`GatedResolver` in `cluster.rs`).
@@ -68,6 +69,15 @@ pub(crate) enum RedisRsConnection {
     Simulated(crate::simulation::SimConnection),
     #[cfg(test)]
     SimulatedCluster(crate::simulation::SimClusterConnection),
+}
+
+/// The driver's notifications to [`RedisRsConnection::missed_failover`].
+#[derive(Default)]
+pub(crate) struct Activity {
+    /// Notified when a request is passed to redis-rs.
+    pub(crate) used: Notify,
+    /// Notified while a request that has timed out is unanswered. The timer wakes the driver once per node timeout then.
+    pub(crate) overdue: Notify,
 }
 
 /// The reply to each command, or the connection error that prevented all replies.
@@ -177,20 +187,20 @@ impl RedisRsConnection {
         self.send(cmds).await
     }
 
-    /// Completes if this is a cluster connection on which a shard with a new master does not reply. Checks that when
-    /// `overdue` is notified.
-    pub(crate) async fn missed_failover(self, overdue: &Notify, node_timeout: Duration) {
+    /// Completes if this is a cluster connection on which a request is overdue, and a shard whose master has changed does
+    /// not reply.
+    pub(crate) async fn missed_failover(self, activity: &Activity, node_timeout: Duration) {
         #[cfg(feature = "cluster")]
         if let Self::Cluster(cluster) = self {
             return super::cluster_masters::wait_for_missed_failover(
                 cluster,
-                overdue,
+                activity,
                 node_timeout,
             )
             .await;
         }
         #[cfg(not(feature = "cluster"))]
-        let _ = (overdue, node_timeout);
+        let _ = (activity, node_timeout);
         std::future::pending::<()>().await;
     }
 

@@ -4,12 +4,16 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use redlatch::{LockGuard, LockManager, Node};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster_fixture::{Cluster, replication_info};
-use crate::support::{Events, LONG_TTL, Server, eventually, millis, secs, with_timeout};
+use crate::support::{
+    Events, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs, with_timeout,
+};
 
 const NODE_TIMEOUT: Duration = secs(1);
+/// The minimum time between two queries of the masters, unless a request has timed out.
+const QUERY_INTERVAL: Duration = secs(5);
 /// With three masters, the second serves this key and the first serves [`OTHER_KEY`].
 const KEY: &str = "k";
 const OTHER_KEY: &str = "b";
@@ -46,6 +50,48 @@ async fn assert_renewal_follows_failover(cluster: &Cluster, node: Node) {
 }
 
 #[tokio::test]
+async fn renewal_follows_failover_back_to_first_master() {
+    let cluster = Cluster::with_replicas(3);
+    let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
+    // No request may time out while `second` is the master, because the query after it would show the change.
+    guard.stop_renewal();
+    let first = cluster.master_for(KEY);
+    let second = cluster.replica_of(first);
+    fail_over(&cluster, &manager, &format!("{{{KEY}}}:same-slot")).await;
+    eventually("the first master is a connected replica", async || {
+        replication_info(first, "master_link_status") == "up"
+    })
+    .await;
+    eventually("the lock is replicated", async || first.lock_keys() == [KEY]).await;
+    beside_traffic(&manager, async {
+        wait_until_listed_as_master(second, cluster.servers.iter()).await;
+        let queries = total_cluster_commands(&cluster);
+        eventually("the masters are read", async || total_cluster_commands(&cluster) > queries)
+            .await;
+        second.pause();
+        let others = cluster.servers.iter().filter(|server| server.port() != second.port());
+        wait_until_listed_as_master(first, others).await;
+        guard.start_renewal().unwrap();
+        events.wait_for_renewals(2).await;
+    })
+    .await;
+    assert!(guard.is_valid(), "{:?}", events.all());
+    with_timeout(guard.release()).await.unwrap();
+    assert_eq!(first.get(KEY), None);
+}
+
+async fn wait_until_listed_as_master(master: &Server, servers: impl Iterator<Item = &Server>) {
+    let address = format!(":{}@", master.port());
+    for server in servers {
+        eventually("the new master is listed", async || {
+            let nodes: String = server.query(&["CLUSTER", "NODES"]);
+            nodes.lines().any(|node| node.contains(&address) && node.contains("master"))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn timed_out_renewal_causes_no_reconnect_if_masters_are_unchanged() {
     let cluster = Cluster::with_masters(3);
     let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
@@ -61,7 +107,15 @@ async fn timed_out_renewal_causes_no_reconnect_after_planned_failover_of_other_s
         server.command(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
     }
     let (manager, guard, events) = hold_renewed_lock(cluster.node()).await;
-    let old_master = cluster.master_for(OTHER_KEY);
+    fail_over(&cluster, &manager, OTHER_KEY).await;
+    events.wait_for_renewals(2).await;
+    assert_pause_causes_no_reconnect(&cluster, &manager, &events).await;
+    with_timeout(guard.release()).await.unwrap();
+}
+
+/// Promotes the replica of the master that serves `key`, and waits until `manager` has followed.
+async fn fail_over(cluster: &Cluster, manager: &LockManager, key: &str) {
+    let old_master = cluster.master_for(key);
     cluster.replica_of(old_master).command(&["CLUSTER", "FAILOVER"]);
     eventually("the master is demoted", async || replication_info(old_master, "role") == "slave")
         .await;
@@ -69,13 +123,10 @@ async fn timed_out_renewal_causes_no_reconnect_after_planned_failover_of_other_s
     let errors = || old_master.query::<String>(&["INFO", "errorstats"]);
     eventually("the manager is no longer redirected", async || {
         let errors_before = errors();
-        let Ok(other) = manager.lock(OTHER_KEY).try_acquire().await else { return false };
-        other.release().await.is_ok() && errors() == errors_before
+        let Ok(guard) = manager.lock(key).try_acquire().await else { return false };
+        guard.release().await.is_ok() && errors() == errors_before
     })
     .await;
-    events.wait_for_renewals(2).await;
-    assert_pause_causes_no_reconnect(&cluster, &manager, &events).await;
-    with_timeout(guard.release()).await.unwrap();
 }
 
 /// Pauses the master of [`KEY`] until a renewal has timed out and the manager has checked the masters.
@@ -100,14 +151,34 @@ async fn assert_pause_causes_no_reconnect(
 }
 
 #[tokio::test]
-async fn healthy_cluster_is_not_polled_for_its_masters() {
-    let cluster = Cluster::with_masters(3);
+async fn busy_manager_queries_only_masters_and_at_most_once_per_interval() {
+    let cluster = Cluster::with_replicas(3);
+    let start = Instant::now();
     let (_manager, _guard, events) = hold_renewed_lock(cluster.node()).await;
     cluster.servers.iter().for_each(Server::reset_calls);
-    // These take three node timeouts.
-    events.wait_for_renewals(30).await;
-    let checks: u64 = cluster.servers.iter().map(cluster_commands).sum();
-    assert!(checks == 0 || events.failures() > 0, "{checks} checks without a timeout");
+    // The query at the connect may be among these.
+    eventually("the masters are read three times", async || total_cluster_commands(&cluster) >= 3)
+        .await;
+    let (elapsed, replicas) = (start.elapsed(), &cluster.servers[3..]);
+    if events.failures() == 0 {
+        assert!(elapsed >= 2 * QUERY_INTERVAL, "three queries in {elapsed:?}");
+        assert_eq!(replicas.iter().map(cluster_commands).sum::<u64>(), 0);
+    }
+}
+
+#[tokio::test]
+async fn idle_manager_stops_querying_masters() {
+    let cluster = Cluster::with_masters(3);
+    let manager = cluster.manager();
+    with_timeout(manager.lock(KEY).acquire()).await.unwrap().release().await.unwrap();
+    cluster.servers.iter().for_each(Server::reset_calls);
+    for _ in 0..20 {
+        advance_clock(MAX_WAIT).await;
+        sleep(millis(20)).await;
+    }
+    // The query at the connect may arrive late, and one more follows the last command.
+    let queries = total_cluster_commands(&cluster);
+    assert!(queries <= 2, "{queries} queries");
 }
 
 async fn hold_renewed_lock(node: Node) -> (LockManager, LockGuard, Events) {
@@ -131,6 +202,10 @@ async fn beside_traffic(manager: &LockManager, steps: impl Future<Output = ()>) 
         () = steps => {}
         never = traffic() => match never {},
     }
+}
+
+fn total_cluster_commands(cluster: &Cluster) -> u64 {
+    cluster.servers.iter().map(cluster_commands).sum()
 }
 
 /// Counts the calls of `CLUSTER SLOTS`. Redis 6.2 counts all subcommands together.
