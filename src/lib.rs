@@ -83,6 +83,7 @@ mod inspect;
 #[doc(hidden)]
 pub mod internals;
 mod lock;
+mod logging;
 mod manager;
 mod metrics;
 mod node;

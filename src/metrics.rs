@@ -21,19 +21,20 @@ const WAITERS: &str = "redlatch_waiters";
 const NODE: &str = "redlatch_node_seconds";
 const NODE_FAILURES: &str = "redlatch_node_failures_total";
 
-/// Runs the statements once for each enabled version of the `metrics` crate, which they can name as `facade`.
+/// Runs the statements once for each enabled version of the `metrics` crate, which they can name as `facade`. A panic in
+/// the application's recorder is ignored.
 #[cfg(any(feature = "metrics", feature = "metrics-025"))]
 macro_rules! for_each_facade {
     ($($statements:tt)*) => {
         #[cfg(feature = "metrics")]
         {
             use ::metrics as facade;
-            $($statements)*
+            crate::rt::ignore_panic(|| { $($statements)* });
         }
         #[cfg(feature = "metrics-025")]
         {
             use ::metrics_025 as facade;
-            $($statements)*
+            crate::rt::ignore_panic(|| { $($statements)* });
         }
     };
 }

@@ -23,6 +23,7 @@ use crate::{
         claim_guard::{ClaimGuard, Grant},
     },
     error::{Error, Result},
+    logging,
     rt::clock,
     targets,
     types::{SmallList, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},
@@ -185,7 +186,7 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     let claim_guard = engine.register_claim(key, owner_token, attempt, options)?;
     let claim_guard = adopt(claim_guard, grant, &Span::current(), None).await?;
     let claim = claim_guard.claim();
-    tracing::debug!(
+    logging::debug!(
         target: targets::LOCK,
         parent: &claim.reports.span(),
         key = claim.key(),

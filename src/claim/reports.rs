@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     error::LossReason,
+    logging,
     metrics::{self, Label},
     rt::{clock::LeaseInstant, lock},
     targets,
@@ -72,7 +73,7 @@ impl Reports {
         let Some(HoldEnd { held_for, was_valid, is_forgotten }) = hold_end else { return span };
         metrics::record_hold_ended(label, held_for);
         if !is_forgotten {
-            tracing::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
+            logging::debug!(target: targets::LOCK, parent: &span, key, ?held_for, was_valid, "lock released");
         }
         span
     }

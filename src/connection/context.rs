@@ -20,7 +20,7 @@ use super::{
 use crate::{
     claim::{Claim, Progress, Wakeups, command::ConnectionId},
     error::NodeError,
-    metrics,
+    logging, metrics,
     protocol::{error::Failure, message::Database},
     rt::{
         clock::{self, LeaseInstant},
@@ -175,7 +175,7 @@ impl ReachabilityLog {
         if down.is_none() {
             *down = Some(Downtime { since: clock::now(), reason });
             self.is_down.store(true, Ordering::Relaxed);
-            tracing::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
+            logging::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
         }
     }
 
@@ -191,7 +191,7 @@ impl ReachabilityLog {
         if let Some(Downtime { since, .. }) = down.take_if(has_recovered) {
             self.is_down.store(false, Ordering::Relaxed);
             let away = clock::now().saturating_duration_since(since);
-            tracing::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");
+            logging::info!(target: targets::NODE, node = %self.node, ?away, "node reachable again");
         }
     }
 }

@@ -14,6 +14,7 @@ use super::{
     request::{ClaimCommand, OutgoingRequest, Replies, Reply},
 };
 use crate::{
+    logging,
     protocol::{
         TurnKey,
         decode::is_publish_denied,
@@ -108,7 +109,7 @@ impl Connection {
         }
         self.context.record_metrics(claim_cmd.round_command.sent_at, reply.as_ref().err());
         if reply.as_ref().is_ok_and(is_publish_denied) {
-            tracing::debug!(
+            logging::debug!(
                 target: targets::NODE,
                 node = %self.context.name,
                 "no ACL permission to publish release notices"
@@ -124,12 +125,12 @@ impl Connection {
     fn on_turn_key_rejected(&self, cause: TurnKeyError) {
         let is_new = || !mem::replace(&mut lock(&self.pipeline).server.is_turn_key_unusable, true);
         match cause {
-            TurnKeyError::Denied if is_new() => tracing::warn!(
+            TurnKeyError::Denied if is_new() => logging::warn!(
                 target: targets::NODE,
                 node = %self.context.name,
                 "no ACL permission for the turn key; waiters on this node have no order"
             ),
-            TurnKeyError::OtherSlot if is_new() => tracing::warn!(
+            TurnKeyError::OtherSlot if is_new() => logging::warn!(
                 target: targets::NODE,
                 node = %self.context.name,
                 "the turn key is in another hash slot than its lock; waiters on this node have no order"
@@ -178,7 +179,7 @@ impl Connection {
         let backlog = mem::take(&mut pipeline.backlog).requests;
         deferred.rejected.extend(backlog.into_iter().map(|request| (request, cause.clone())));
         drop(pipeline);
-        tracing::debug!(
+        logging::debug!(
             target: targets::NODE,
             node = %self.context.name,
             %cause,
@@ -264,7 +265,7 @@ impl Connection {
     /// indeterminate.
     pub(super) fn on_mismatch(&self) {
         lock(&self.pipeline).retire(FailureScope::Connection, &Failure::MismatchedReply);
-        tracing::warn!(
+        logging::warn!(
             target: targets::NODE,
             node = %self.context.name,
             "reply does not match its request; closing the connection"

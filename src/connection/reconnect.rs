@@ -40,6 +40,7 @@ use super::{
 };
 use crate::{
     claim::command::ConnectionId,
+    logging,
     protocol::error::Failure,
     rt::{self, lock, timeout::stall_tolerant_timeout},
     targets,
@@ -571,7 +572,7 @@ impl ConnectGuard {
             (Some(Ok(connection)), _) => (Ok(connection), *failure_count),
             (Some(Err(cause)), _) => {
                 let node = &self.shared.context.name;
-                tracing::debug!(target: targets::NODE, %node, %cause, "connecting failed");
+                logging::debug!(target: targets::NODE, %node, %cause, "connecting failed");
                 self.shared.context.reachability.mark_down(DownReason::Unreachable, &cause);
                 (Err(cause), failure_count.saturating_add(1))
             }
@@ -591,7 +592,7 @@ impl ConnectGuard {
         });
         if dead_connection.is_some() {
             let node = &shared.context.name;
-            tracing::debug!(target: targets::NODE, %node, "idle connection was dead");
+            logging::debug!(target: targets::NODE, %node, "idle connection was dead");
         }
         let mut state = lock(&shared.state);
         if let Some(dead_connection) = dead_connection {

@@ -21,6 +21,7 @@ use crate::{
         guard::LockGuard, loss::warn_if_unconfirmed, options::Options, request::LockRequest,
         setters::setters,
     },
+    logging,
     rt::random,
     targets,
     types::backoff::Backoff,
@@ -318,7 +319,7 @@ impl Election {
                         }
                         Ok(ControlFlow::Continue(())) => warn_if_unconfirmed(guard.release().await),
                         Err(error) => {
-                            tracing::debug!(
+                            logging::debug!(
                                 target: targets::ELECTION,
                                 key = &*self.name,
                                 %error,
@@ -342,9 +343,9 @@ impl Election {
     fn log_failure(&self, error: &Error, has_warned: &mut bool) {
         let key = &*self.name;
         if error.is_contended() || std::mem::replace(has_warned, true) {
-            tracing::debug!(target: targets::ELECTION, key, %error, "not elected");
+            logging::debug!(target: targets::ELECTION, key, %error, "not elected");
         } else {
-            tracing::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
+            logging::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
         }
     }
 }

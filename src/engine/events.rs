@@ -11,7 +11,7 @@ use std::{
 use crate::{
     claim::{Claim, ClaimState, lease::Status, schedule::RenewalMode, tally::RoundSummary},
     error::LossReason,
-    metrics,
+    logging, metrics,
     rt::clock::{self, LeaseInstant},
     targets,
     types::event::RenewalEvent,
@@ -35,7 +35,7 @@ const DROP_GRACE: Duration = Duration::from_secs(1);
 pub(super) fn emit_failed(claim: &Claim, summary: RoundSummary, remaining: Duration) {
     let key = claim.key().to_owned();
     let error = summary.into_error(claim.key());
-    tracing::debug!(target: targets::LOCK, key, %error, ?remaining, "renewal failed");
+    logging::debug!(target: targets::LOCK, key, %error, ?remaining, "renewal failed");
     emit(claim, || RenewalEvent::Failed { key, error, remaining });
 }
 
@@ -45,20 +45,21 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
         return;
     }
     let valid_until = clock::to_tokio(deadline);
-    tracing::debug!(target: targets::LOCK, key = claim.key(), "max_hold reached; renewal stops");
+    logging::debug!(target: targets::LOCK, key = claim.key(), "max_hold reached; renewal stops");
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
 /// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock. Once the guard has ended, it has decided whether
 /// to log the loss.
 pub(super) fn emit_lost(claim: &Claim) {
-    let _span = claim.reports.span().entered();
-    if let status @ Status::Lost(_) = claim.status() {
-        log_loss(claim, status);
-    }
-    if let Some(reason) = claim.reports.take_loss_for_callback() {
-        emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
-    }
+    logging::in_span(claim.reports.span(), || {
+        if let status @ Status::Lost(_) = claim.status() {
+            log_loss(claim, status);
+        }
+        if let Some(reason) = claim.reports.take_loss_for_callback() {
+            emit(claim, || RenewalEvent::Lost { key: claim.key().to_owned(), reason });
+        }
+    });
 }
 
 /// Logs the loss in `status` if the lock was renewed. Returns whether this call has logged it.
@@ -91,7 +92,7 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
         }
         _ => "use `auto_renew` and `while_held` to stop the work at a loss",
     };
-    tracing::warn!(
+    logging::warn!(
         target: targets::LOCK,
         key = claim.key(),
         label = claim.label,
@@ -109,7 +110,7 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
 fn log_loss(claim: &Claim, status: Status) -> bool {
     let Some(reason) = take_loss(claim, status) else { return false };
     if reason != LossReason::Closed {
-        tracing::warn!(
+        logging::warn!(
             target: targets::LOCK,
             key = claim.key(),
             label = claim.label,
@@ -163,7 +164,7 @@ pub(super) fn warn_unreleased(claim: &Claim) {
     }
     let errors = claim.read(ClaimState::release_summary).errors;
     let error = errors.first().map(|error| error as &dyn std::error::Error);
-    tracing::warn!(
+    logging::warn!(
         target: targets::LOCK,
         key = claim.key(),
         label = claim.label,
@@ -182,6 +183,6 @@ pub(super) fn emit(claim: &Claim, event: impl FnOnce() -> RenewalEvent) {
     let Some(on_event) = claim.schedule.callback() else { return };
     let event = event();
     if catch_unwind(AssertUnwindSafe(|| on_event(&event))).is_err() {
-        tracing::error!(target: targets::LOCK, key = claim.key(), "on_renewal panicked");
+        logging::error!(target: targets::LOCK, key = claim.key(), "on_renewal panicked");
     }
 }

@@ -8,6 +8,7 @@ use super::{Engine, heal::heal_after, quorum::Quorum};
 use crate::{
     claim::{Claim, command::TouchMode, lease::Status, wait::Condition},
     error::{Error, LossReason, Result},
+    logging,
     rt::clock,
     targets,
     types::{backoff::Backoff, retry::jitter},
@@ -24,7 +25,7 @@ pub(crate) async fn extend(engine: &Arc<Engine>, claim: &Arc<Claim>, ttl: Durati
         match extend_once(engine, claim, ttl).await {
             Err(error) if error.is_unavailable() => {
                 let Ok(valid_until) = claim.status().validity() else { return Err(error) };
-                tracing::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
+                logging::debug!(target: targets::LOCK, key = claim.key(), %error, "extend failed");
                 outage_error = Some(error);
                 let remaining = valid_until.saturating_duration_since(clock::now());
                 let delay = BACKOFF.delay(retries);
@@ -84,7 +85,7 @@ pub(crate) async fn extend_once(
         }
     }
     claim.update_lease(|lease| lease.ttl = ttl);
-    tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key = claim.key(), ?ttl, "lock extended");
+    logging::debug!(target: targets::LOCK, parent: &claim.reports.span(), key = claim.key(), ?ttl, "lock extended");
     Ok(())
 }
 

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use super::quorum::Quorum;
 use crate::{
     claim::{Claim, ClaimState, command::TouchMode, schedule::RenewalMode, wait::Condition},
+    logging,
     rt::{self, background::Background, clock, lock, random},
     targets,
     types::{PerNode, backoff::Backoff},
@@ -180,7 +181,7 @@ pub(super) async fn heal_after(quorum: &Quorum, claim: &Arc<Claim>, round: u32) 
         nodes.into_iter().filter(|node| claim.read(|state| state.has_key_since(*node, round)))
     {
         let (key, node) = (claim.key(), quorum.node(node).name());
-        tracing::debug!(target: targets::LOCK, key, node, "lock restored");
+        logging::debug!(target: targets::LOCK, key, node, "lock restored");
     }
 }
 

@@ -24,6 +24,7 @@ use tokio::{
 use super::{Engine, registry::Registry, renewal::Scheduler};
 use crate::{
     claim::Claim,
+    logging,
     rt::{self, background::Background, clock, lock},
     targets,
 };
@@ -218,7 +219,7 @@ impl Engine {
             } else {
                 "await LockManager::close() before the runtime ends"
             };
-            tracing::warn!(
+            logging::warn!(
                 target: targets::LOCK,
                 key = claim.key(),
                 "lock dropped after the runtime ended: it stays until its TTL is over, as will any lock dropped later; \

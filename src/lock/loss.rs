@@ -22,6 +22,7 @@ use crate::{
     claim::Claim,
     error::{Error, LossReason, Result},
     lock::guard::LockGuard,
+    logging,
     rt::clock,
     targets,
 };
@@ -281,7 +282,7 @@ pub(crate) fn warn_if_unconfirmed(release_result: Result<()>) {
     if let Err(error) = release_result
         && !error.is_not_held()
     {
-        tracing::warn!(
+        logging::warn!(
             target: targets::LOCK,
             key = error.key(),
             %error,

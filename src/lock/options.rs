@@ -8,6 +8,7 @@ use std::{
 use crate::{
     claim::options::{RenewalConfig, max_interval},
     error::{Error, Result},
+    logging,
     metrics::Label,
     targets,
     types::{
@@ -167,7 +168,7 @@ fn warn_if_shortened(every: Duration, longest: Duration) {
     static WARNED: Once = Once::new();
     if every > longest {
         WARNED.call_once(|| {
-            tracing::warn!(
+            logging::warn!(
                 target: targets::LOCK,
                 ?every,
                 ?longest,

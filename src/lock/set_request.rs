@@ -20,6 +20,7 @@ use crate::{
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
     },
+    logging,
     metrics::AcquireMetrics,
     targets,
     types::token::OwnerToken,
@@ -109,7 +110,7 @@ impl LockSetRequest {
                 // The failed pass has released its other locks, so the next pass does not wait for an earlier key while
                 // holding a later one, which could deadlock.
                 Err(error) if error.is_not_held() && restarts < MAX_RESTARTS => {
-                    tracing::debug!(
+                    logging::debug!(
                         target: targets::LOCK,
                         key = error.key(),
                         "lock of a set lost while waiting for the others"
@@ -283,7 +284,7 @@ impl LockSetRequest {
             && let Err(error) = held.try_extend(ttl).await
         {
             // Not fatal: the locks stay valid until their previous deadlines.
-            tracing::debug!(target: targets::LOCK, key = error.key(), %error, "extend failed");
+            logging::debug!(target: targets::LOCK, key = error.key(), %error, "extend failed");
         }
         Ok(held)
     }

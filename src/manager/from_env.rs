@@ -13,6 +13,7 @@ use crate::{
         with_variable_name,
     },
     error::{Error, Result},
+    logging,
     node::Node,
     targets,
 };
@@ -64,7 +65,7 @@ impl LockManagerBuilder {
     /// variable.
     pub fn from_env() -> Result<Self> {
         for variable in unknown_variables() {
-            tracing::warn!(target: targets::MANAGER, variable, "unknown environment variable");
+            logging::warn!(target: targets::MANAGER, variable, "unknown environment variable");
         }
         if PASSWORD_COMMAND.read()?.is_some() {
             return Err(Error::config(format!(
@@ -112,7 +113,7 @@ fn check_prefix(prefix: &str) -> Result<()> {
         return Err(Error::config(format!("{} {problem}", KEY_PREFIX.name)));
     }
     if let Some(unexpanded) = unexpanded_variable(prefix) {
-        tracing::warn!(
+        logging::warn!(
             target: targets::MANAGER,
             variable = KEY_PREFIX.name,
             unexpanded,

@@ -23,6 +23,7 @@ use tokio::{
 
 use crate::{
     claim::command::Notice,
+    logging,
     protocol::{
         error::Failure,
         message::{Database, ReleaseMessage},
@@ -253,7 +254,7 @@ async fn run(guard: &mut TaskGuard) {
         shared.notify_unsubscribed(true);
         if let Err(cause) = result {
             if failures == 0 {
-                tracing::debug!(
+                logging::debug!(
                     target: targets::NODE,
                     node = %shared.name,
                     %cause,
@@ -342,7 +343,7 @@ impl SharedSubscriber {
                 let subscription = match reply {
                     Ok(()) => SubscriptionState::Confirmed,
                     Err(error) => {
-                        tracing::debug!(
+                        logging::debug!(
                             target: targets::NODE,
                             node = %self.name,
                             %error,

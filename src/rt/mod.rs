@@ -9,6 +9,7 @@ pub(crate) mod timeout;
 
 use std::{
     future::Future,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
@@ -17,6 +18,11 @@ use tokio::runtime::Handle;
 /// Locks `mutex`, ignoring poisoning: critical sections are short, and no panic can leave their data half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Calls the application's subscriber or recorder through `report`, and ignores a panic.
+pub(crate) fn ignore_panic<T>(report: impl FnOnce() -> T) {
+    drop(catch_unwind(AssertUnwindSafe(report)));
 }
 
 /// Spawns a detached task. In the simulation, the task ends with the simulated process that spawned it.

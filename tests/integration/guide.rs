@@ -72,8 +72,11 @@ fn every_message_in_troubleshooting_is_in_source() {
 fn every_span_and_event_has_documented_target() {
     let mut used = BTreeSet::new();
     let library = sources(&root().join("src"));
-    for file in library.into_iter().filter(|file| !file.starts_with(root().join("src/bin"))) {
-        for call in read(&file).split("tracing::").skip(1) {
+    let (command, macros) = (root().join("src/bin"), root().join("src/logging.rs"));
+    for file in library.into_iter().filter(|file| !file.starts_with(&command) && *file != macros) {
+        let code = read(&file);
+        assert!(!code.contains("event!("), "{}: use the macros in `logging`", file.display());
+        for call in code.replace("logging::", "tracing::").split("tracing::").skip(1) {
             let arguments = call.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '_');
             let Some(arguments) = arguments.strip_prefix("!(") else { continue };
             let target = arguments.trim_start().strip_prefix("target: targets::");

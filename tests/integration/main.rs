@@ -7,8 +7,9 @@
     reason = "tests and their helpers fail by panicking"
 )]
 #![allow(
+    clippy::disallowed_macros,
     clippy::disallowed_methods,
-    reason = "tests spawn tasks and read clocks directly, as user code does"
+    reason = "tests log, spawn tasks and read clocks directly, as user code does"
 )]
 #![allow(
     clippy::future_not_send,

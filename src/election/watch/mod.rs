@@ -19,7 +19,7 @@ use crate::{
     engine::{queue::observers::ReleaseReceiver, quorum::Subscriptions},
     error::{Error, Result},
     inspect::LockStatus,
-    rt, targets,
+    logging, rt, targets,
     types::{backoff::Backoff, retry::jitter, token::FencingToken},
 };
 
@@ -156,7 +156,7 @@ impl LeaderWatch {
                 }
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
-                    tracing::debug!(
+                    logging::debug!(
                         target: targets::ELECTION,
                         key = &*self.election.name,
                         %error,

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     claim::{Claim, ClaimState, lease::Status, options::Origin, wait::Condition},
+    logging,
     rt::lock,
     targets,
     types::{SmallList, key::Key, settings::Settings, token::OwnerToken},
@@ -254,7 +255,7 @@ impl Registry {
         } else {
             "await LockManager::close() before it ends"
         };
-        tracing::warn!(
+        logging::warn!(
             target: targets::LOCK,
             ?keys,
             "{count} {locks} dropped but not released before the runtime ended; {advice}"

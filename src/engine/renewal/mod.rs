@@ -34,7 +34,7 @@ use crate::{
         wait::Condition,
     },
     connection::established::WriteMode,
-    metrics,
+    logging, metrics,
     rt::clock::{self, LeaseInstant},
     targets,
     types::event::RenewalEvent,
@@ -419,7 +419,7 @@ impl PendingRenewal {
         let claim = &self.claim;
         claim.reports.clear_renewal_failures();
         let (key, ttl) = (claim.key(), self.extension.ttl);
-        tracing::debug!(target: targets::LOCK, parent: &claim.reports.span(), key, ?ttl, "lock renewed");
+        logging::debug!(target: targets::LOCK, parent: &claim.reports.span(), key, ?ttl, "lock renewed");
         metrics::record_renewed(claim.label, self.old_deadline.saturating_duration_since(now));
         emit(claim, || RenewalEvent::Renewed {
             key: claim.key().to_owned(),

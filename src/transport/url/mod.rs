@@ -22,7 +22,7 @@ use self::{
 use crate::{
     config::redact::{next_setting, redact},
     error::{Error, Result},
-    targets,
+    logging, targets,
 };
 
 /// Unsupported schemes whose URLs have a well-known structure, so an error can name the host without leaking a secret.
@@ -111,7 +111,7 @@ pub(crate) fn warn_about_missing_password(node: &str) {
 }
 
 fn warn_about_part(node: &str, part: &str) {
-    tracing::warn!(target: targets::NODE, %node, %part, "a part of the URL has no effect");
+    logging::warn!(target: targets::NODE, %node, %part, "a part of the URL has no effect");
 }
 
 pub(crate) const USER_WITHOUT_PASSWORD: &str =

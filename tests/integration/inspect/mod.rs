@@ -7,6 +7,7 @@ mod log_output;
 mod metrics;
 #[cfg(feature = "metrics-025")]
 mod metrics_025;
+mod panics;
 mod preflight;
 mod status;
 mod tracing;
