@@ -43,9 +43,12 @@ impl Node {
     ///
     /// An open connection re-authenticates while it is in use. The provider should return within 5 seconds; after that,
     /// the next attempt to connect calls it again instead of waiting for the earlier call. While a new connection waits
-    /// for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns an error, the node
-    /// counts as temporarily unreachable, and the node's error includes the cause. For a cluster, the provider is
-    /// called twice for each server.
+    /// for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns an error or panics,
+    /// the node counts as temporarily unreachable. The node's error includes the cause, but not the text of a panic. For a
+    /// cluster, the provider is called twice for each server.
+    ///
+    /// A refresh for an open connection is retried if it fails, or takes longer than 5 seconds or a tenth of the credentials'
+    /// lifetime, whichever is more. Each timeout in a row doubles that limit.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).

@@ -5,6 +5,7 @@ use std::{
     error::Error as StdError,
     fmt,
     future::{Future, pending},
+    panic::AssertUnwindSafe,
     pin::Pin,
     sync::{
         Arc, Mutex,
@@ -18,10 +19,10 @@ use redis::{
     ErrorKind, RedisConnectionInfo, RedisError, RedisResult,
     auth::{BasicAuth, StreamingCredentialsProvider},
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::MIN_CONNECT_TIMEOUT;
-use crate::{rt::lock, targets};
+use crate::{logging, rt::lock, targets};
 
 const DEFAULT_USER: &str = "default";
 /// Shorter lifetimes of credentials are rounded up to this minimum, so that the provider is not called in a tight loop.
@@ -124,10 +125,14 @@ impl CredentialsProvider {
         A: Future<Output = Result<Credentials, E>> + Send + 'static,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
+        let fetch = Arc::new(fetch);
         let fetch = Arc::new(move || {
-            let future = fetch();
-            let credentials =
-                async { future.await.map_err(|error| provider_error(error.into().as_ref())) };
+            let fetch = fetch.clone();
+            let call = async move { fetch().await.map_err(|error| provider_error(error.into())) };
+            // The text of a panic may contain a secret.
+            let credentials = AssertUnwindSafe(call)
+                .catch_unwind()
+                .map(|result| result.unwrap_or_else(|_| Err(provider_error("it panicked"))));
             Box::pin(credentials) as FetchFuture
         });
         Self { fetch, default_user: DEFAULT_USER.into(), latest_fetch: Arc::default() }
@@ -217,7 +222,7 @@ impl StreamingCredentialsProvider for StreamingAdapter {
             (Some(initial_credentials), 1) => (None, Refresh::before_expiry(initial_credentials)),
             _ => (None, Refresh::Now),
         };
-        let refresher = Refresher { provider: self.provider.clone(), due };
+        let refresher = Refresher { provider: self.provider.clone(), due, timeouts: 0 };
         Box::pin(stream::iter(login).chain(stream::unfold(refresher, Refresher::next)))
     }
 }
@@ -226,9 +231,12 @@ impl StreamingCredentialsProvider for StreamingAdapter {
 struct Refresher {
     provider: CredentialsProvider,
     due: Refresh,
+    /// How many calls in a row have timed out. Each doubles the time limit, so that a slow provider still succeeds.
+    timeouts: u32,
 }
 
-/// When to fetch credentials next. `At` also holds the current credentials' lifetime, which sets the retry delay.
+/// When to fetch credentials next. `At` also holds the current credentials' lifetime, which sets the retry delay and
+/// the time limit.
 enum Refresh {
     Now,
     At(Instant, Duration),
@@ -248,22 +256,26 @@ impl Refresh {
 impl Refresher {
     /// Waits until the refresh is due, then calls the provider. This is the step function of `stream::unfold`.
     async fn next(mut self) -> Option<(RedisResult<BasicAuth>, Self)> {
-        let retry_delay = match self.due {
-            Refresh::Now => MIN_LIFETIME,
+        let (retry_delay, limit) = match self.due {
+            Refresh::Now => (MIN_LIFETIME, MIN_CONNECT_TIMEOUT),
             Refresh::At(deadline, lifetime) => {
                 sleep_until(deadline).await;
-                lifetime / 20
+                (lifetime / 20, MIN_CONNECT_TIMEOUT.max(lifetime / 10))
             }
             Refresh::Never => pending().await,
         };
-        match self.provider.credentials().await {
+        let limit = limit.saturating_mul(2_u32.saturating_pow(self.timeouts));
+        let fetched = timeout(limit, self.provider.credentials()).await;
+        self.timeouts = if fetched.is_ok() { 0 } else { self.timeouts.saturating_add(1) };
+        let timeout_error = |_| Err(provider_error(format!("it did not return within {limit:?}")));
+        match fetched.unwrap_or_else(timeout_error) {
             Ok(credentials) => {
                 self.due = Refresh::before_expiry(&credentials);
                 Some((Ok(credentials.to_basic_auth()), self))
             }
             // Retry after a small fraction of the lifetime, so that several attempts fit in before the expiry.
             Err(error) => {
-                tracing::debug!(target: targets::NODE, %error, "credentials provider failed");
+                logging::debug!(target: targets::NODE, %error, "credentials provider failed");
                 self.due = Refresh::At(Instant::now() + retry_delay, retry_delay * 20);
                 Some((Err(error), self))
             }
@@ -272,6 +284,64 @@ impl Refresher {
 }
 
 /// Wraps a provider's error, keeping its message. `protocol::error` recognizes the label, and treats it as transient.
-fn provider_error(error: &(dyn StdError + Send + Sync)) -> RedisError {
+fn provider_error(error: impl fmt::Display) -> RedisError {
     (ErrorKind::Io, "the credentials provider failed", error.to_string()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const HANG: u64 = u64::MAX;
+    const PANIC: u64 = u64::MAX - 1;
+
+    /// Runs a refresh stream whose provider takes `calls[n]` seconds for call `n`. Returns for each call how many seconds
+    /// the stream waited for it, and whether it succeeded. Without `is_logged_in`, the stream starts as a cluster's does.
+    async fn refresh(lifetime: u64, is_logged_in: bool, calls: &[u64]) -> Vec<(u64, bool)> {
+        let credentials = Credentials::new("ann", "right").valid_for(Duration::from_secs(lifetime));
+        let initial = is_logged_in.then(|| credentials.clone());
+        let (starts, durations) = (Arc::new(Mutex::new(Vec::new())), calls.to_vec());
+        let provider = CredentialsProvider::new({
+            let starts = starts.clone();
+            move || {
+                let (duration, credentials) = (durations[lock(&starts).len()], credentials.clone());
+                lock(&starts).push(Instant::now());
+                async move {
+                    assert_ne!(duration, PANIC);
+                    sleep(Duration::from_secs(duration)).await;
+                    Ok::<_, Infallible>(credentials)
+                }
+            }
+        });
+        let adapter = StreamingAdapter::new(provider, initial);
+        drop(adapter.subscribe());
+        let (mut stream, mut results) = (adapter.subscribe(), Vec::new());
+        for call in 0..calls.len() {
+            let result = timeout(Duration::from_secs(86_400), stream.next()).await.unwrap();
+            results.push((lock(&starts)[call].elapsed().as_secs(), result.unwrap().is_ok()));
+        }
+        results
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refresh_is_retried_after_panic() {
+        assert_eq!(refresh(20, true, &[PANIC, 0]).await, [(0, false), (0, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refresh_times_out_after_five_seconds_or_tenth_of_lifetime() {
+        assert_eq!(refresh(20, true, &[HANG, 0]).await, [(5, false), (0, true)]);
+        assert_eq!(refresh(900, true, &[HANG, 89]).await, [(90, false), (89, true)]);
+        assert_eq!(refresh(900, false, &[HANG, 0]).await, [(5, false), (0, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refresh_timeout_doubles_until_provider_returns() {
+        let results = refresh(20, true, &[12, 12, 12, HANG]).await;
+        assert_eq!(results, [(5, false), (10, false), (12, true), (5, false)]);
+    }
 }

@@ -1,7 +1,7 @@
 //! Credentials that are not in the URL: `with_password`, `with_credentials` and preconfigured clients.
 
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -172,6 +172,33 @@ async fn failing_provider_is_retried_regardless_of_message() {
         .await
         .unwrap();
     assert!(calls.load(Ordering::SeqCst) > 2);
+}
+
+#[tokio::test]
+async fn panicking_provider_is_unavailable_error_without_panic_text() {
+    for panics_in_future in [false, true] {
+        let server = Server::start();
+        server.create_user("ann", "hunter2", &["~*", "&*", "+@all"]);
+        let is_down = Arc::new(AtomicBool::new(true));
+        let node = Node::open(server.url()).unwrap().with_credentials({
+            let is_down = is_down.clone();
+            move || {
+                let is_down = is_down.load(Ordering::SeqCst);
+                assert!(!is_down || panics_in_future, "hunter2");
+                async move {
+                    assert!(!is_down, "hunter2");
+                    Ok::<_, io::Error>(Credentials::new("ann", "hunter2"))
+                }
+            }
+        });
+        let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
+        let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+        let text = all_error_text(&error) + &all_error_text(&error.node_errors()[0]);
+        assert!(error.is_unavailable() && text.contains("credentials provider failed"), "{text}");
+        assert!(text.contains("it panicked") && !text.contains("hunter2"), "{text}");
+        is_down.store(false, Ordering::SeqCst);
+        manager.lock("k").wait_timeout(MAX_WAIT).await.unwrap().release().await.unwrap();
+    }
 }
 
 /// Returns a provider that always yields `password`.
