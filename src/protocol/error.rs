@@ -7,7 +7,7 @@ use std::{borrow::Cow, io, sync::Arc, time::Duration};
 
 use redis::{ErrorKind, RedisError};
 
-use super::tls_error::describe_tls_error;
+use super::tls_error::{describe_tls_error, is_out_of_descriptors};
 
 /// In an "unknown command" error, the server repeats the command's arguments after this text.
 const ECHOED_ARGS_MARKER: &str = ", with args beginning with";
@@ -327,8 +327,9 @@ fn describe(error: &RedisError) -> String {
 
 /// Whether retrying cannot help, as with a wrong password, a missing ACL permission or a key of the wrong type.
 fn is_permanent(error: &RedisError) -> bool {
-    // Errors of a credentials provider or a DNS lookup are transient, even if their text resembles a permanent error.
+    // These errors are transient, even if their text resembles a permanent one.
     !message_contains(error, &[PROVIDER_FAILED, LOOKUP_FAILED])
+        && !is_out_of_descriptors(error)
         && (has_code(error, &PERMANENT_CODES)
             || message_contains(error, &PERMANENT_MESSAGES)
             || message_contains(error, &CERTIFICATE_MESSAGES)
@@ -469,6 +470,16 @@ mod tests {
             "ERR Script attempted to access nonexistent global variable 'x' script: ab, on @user_script:1.",
         ] {
             assert!(!is_permanent(&server_error(message)), "{message}");
+        }
+    }
+
+    #[test]
+    fn unreadable_trust_store_is_permanent_unless_descriptors_ran_out() {
+        // ENOENT, ENFILE and EMFILE
+        for (code, expected) in [(2, true), (23, false), (24, false)] {
+            let detail = format!("{} at 'ca-certificates.crt'", io::Error::from_raw_os_error(code));
+            let error = RedisError::from((ErrorKind::Io, "no initial connection", detail));
+            assert_eq!(is_permanent(&error), expected, "{error}");
         }
     }
 

@@ -7,6 +7,16 @@ use redis::RedisError;
 #[cfg(feature = "tls-rustls")]
 pub(crate) use self::with_rustls::describe_tls_error;
 
+/// How `io::Error` prints `ENFILE` and `EMFILE`. For a cluster, redis-rs passes on only the text of an error.
+const OUT_OF_DESCRIPTORS: [&str; 2] = ["(os error 23)", "(os error 24)"];
+
+/// Whether the system or the process had no file descriptor left. redis-rs then fails to read the trust store, which is
+/// transient and no certificate problem.
+pub(super) fn is_out_of_descriptors(error: &RedisError) -> bool {
+    let message = error.to_string();
+    OUT_OF_DESCRIPTORS.iter().any(|text| message.contains(text))
+}
+
 /// Only rustls errors can be described, so without rustls this always returns `None`.
 #[cfg(not(feature = "tls-rustls"))]
 pub(crate) const fn describe_tls_error(_: &RedisError) -> Option<Cow<'static, str>> {
@@ -20,7 +30,7 @@ mod with_rustls {
     use redis::ErrorKind;
     use rustls::{AlertDescription, CertificateError, Error, pki_types::InvalidDnsNameError};
 
-    use super::{Cow, RedisError};
+    use super::{Cow, RedisError, is_out_of_descriptors};
 
     /// Describes a certificate problem. Returns `None` for any other error.
     pub(crate) fn describe_tls_error(error: &RedisError) -> Option<Cow<'static, str>> {
@@ -36,7 +46,7 @@ mod with_rustls {
         // store is not needed.
         let is_trust_store_error = cause.is::<Error>()
             || error.kind() == ErrorKind::Io && !cause.is::<InvalidDnsNameError>();
-        is_trust_store_error.then(|| {
+        (is_trust_store_error && !is_out_of_descriptors(error)).then(|| {
             format!(
                 "the system's CA certificates cannot be read ({cause}); set SSL_CERT_FILE to a valid PEM file"
             )

@@ -1,5 +1,6 @@
 //! A node's authentication beyond the user and password in its URL: its TLS certificates and its credentials provider.
 
+use std::io;
 #[cfg(feature = "tls-rustls")]
 use std::sync::Arc;
 
@@ -80,13 +81,13 @@ impl AuthConfig {
         })
     }
 
-    /// Opens a TLS stream with rustls. Returns `None` if the configuration is not supported here or connecting fails.
+    /// Opens a TLS stream with rustls. Returns `None` if the configuration is not supported here or TLS itself fails.
     /// The caller then falls back to redis-rs, which either succeeds or reports the cause.
     #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
     pub(super) async fn connect_tls(
         &self,
         info: &ConnectionInfo,
-    ) -> Option<(TlsStream<TcpStream>, Option<SetResetOnClose>)> {
+    ) -> Option<io::Result<(TlsStream<TcpStream>, Option<SetResetOnClose>)>> {
         let ConnectionAddr::TcpTls { host, port, insecure: false, tls_params } = info.addr() else {
             return None;
         };
@@ -96,8 +97,10 @@ impl AuthConfig {
             return None;
         }
         let stream = tls::connect(host, *port, info.tcp_settings(), certificates).await?;
-        let set_reset_on_close = super::standalone::reset_on_close_setter(stream.get_ref().0);
-        Some((stream, set_reset_on_close))
+        Some(stream.map(|stream| {
+            let set_reset_on_close = super::standalone::reset_on_close_setter(stream.get_ref().0);
+            (stream, set_reset_on_close)
+        }))
     }
 
     #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
@@ -105,7 +108,7 @@ impl AuthConfig {
     pub(super) async fn connect_tls(
         &self,
         _: &redis::ConnectionInfo,
-    ) -> Option<(DuplexStream, Option<SetResetOnClose>)> {
+    ) -> Option<io::Result<(DuplexStream, Option<SetResetOnClose>)>> {
         None
     }
 

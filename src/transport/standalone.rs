@@ -166,9 +166,9 @@ async fn connect_native(
             Ok(stream) => handshake(settings, stream.into_split(), None).await,
             Err(error) => Err(error.into()),
         },
-        _ => match auth.connect_tls(info).await {
-            Some((stream, set_reset)) => handshake(settings, split(stream), set_reset).await,
-            None => return None,
+        _ => match auth.connect_tls(info).await? {
+            Ok((stream, set_reset)) => handshake(settings, split(stream), set_reset).await,
+            Err(error) => Err(error.into()),
         },
     };
     Some(connected)

@@ -26,36 +26,42 @@ struct SystemTrust {
     config: Arc<ClientConfig>,
 }
 
-/// Opens a TLS stream and verifies the server's certificate for `host`. Returns `None` on any failure; the caller then
+/// Opens a TLS stream and verifies the server's certificate for `host`. Returns `None` if TLS itself fails; the caller then
 /// retries through redis-rs, which reports the cause.
+///
+/// TCP errors are returned, also those during the handshake. redis-rs would read the trust store first, and a failure of
+/// that would replace the transient error with a permanent one.
 pub(super) async fn connect(
     host: &str,
     port: u16,
     settings: &TcpSettings,
     certificates: Option<&TlsCertificates>,
-) -> Option<TlsStream<TcpStream>> {
+) -> Option<io::Result<TlsStream<TcpStream>>> {
     let name = &ServerName::try_from(host.to_owned()).ok()?;
     let connect_with = |config: Arc<ClientConfig>| async move {
         let stream = connect_tcp(host, port, settings).await?;
         TlsConnector::from(config).connect(name.clone(), stream).await
     };
     if let Some(certificates) = certificates {
-        return connect_with(Arc::new(build_config(certificates)?)).await.ok();
+        return unless_tls_error(connect_with(Arc::new(build_config(certificates)?)).await);
     }
     let cached = lock(&SYSTEM_TRUST).as_ref().map(|trust| trust.config.clone());
     let config = cached.unwrap_or_else(read_system_config);
     match connect_with(config.clone()).await {
-        Err(error) if is_rejected_certificate(&error) => {}
-        result => return result.ok(),
+        Err(error) if matches!(tls_error(&error), Some(rustls::Error::InvalidCertificate(_))) => {}
+        result => return unless_tls_error(result),
     }
     // The server's CA may have been added to the store since it was read.
     let current = Some(read_system_config()).filter(|current| !Arc::ptr_eq(current, &config))?;
-    connect_with(current).await.ok()
+    unless_tls_error(connect_with(current).await)
 }
 
-fn is_rejected_certificate(error: &io::Error) -> bool {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+fn unless_tls_error<T>(result: io::Result<T>) -> Option<io::Result<T>> {
+    result.as_ref().err().and_then(tls_error).is_none().then_some(result)
+}
+
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Reads the system's trust store. Returns the same `Arc` as before if the store is unchanged, or has become unreadable.

@@ -1,9 +1,11 @@
-//! A CA that is added to the system's trust store while the process runs applies to later connections.
+//! The system's trust store: a CA that is added while the process runs applies to later connections, and a store that
+//! cannot be read does not turn a transient fault into a permanent error.
 
-use std::{env, fs, io, process::Command, thread};
+use std::{env, fs, io, net::TcpListener, process::Command, thread};
 
-use redlatch::deadpool_redis::{Config, Runtime};
-use redlatch::{Credentials, LockManager, Node};
+use redlatch::deadpool_redis::{Config, Runtime, sentinel};
+use redlatch::{Credentials, LockManager, Node, internals::is_outage};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::certificate::{Certificate, tls_address};
 use crate::cluster_fixture::{self, Cluster};
@@ -28,11 +30,12 @@ impl TrustStore {
             fs::copy(&first.cert, &file).unwrap();
             return Some(Self { file, first });
         }
-        let file = tempfile::NamedTempFile::new().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let output = Command::new(env::current_exe().unwrap())
             .args(["--exact", thread::current().name().unwrap(), "--nocapture"])
             .env(CHILD_MARKER, "1")
-            .env("SSL_CERT_FILE", file.path())
+            // Errors quote this name, and the word "certificate" in a message can mark it as permanent.
+            .env("SSL_CERT_FILE", dir.path().join("ca-certificates.crt"))
             .env_remove("SSL_CERT_DIR")
             .output()
             .unwrap();
@@ -51,6 +54,15 @@ impl TrustStore {
             server.command(&["CONFIG", "SET", "tls-auth-clients", "no"]);
         }
         cluster
+    }
+
+    fn start_sentinel(&self, master: &Server) -> Server {
+        let args = self.first.args().join(" ").replace(" --", "\n");
+        Server::start_sentinel(&format!(
+            "{}\ntls-auth-clients no\ntls-replication yes\nsentinel monitor {MASTER_NAME} {} 1\n",
+            args.trim_start_matches('-'),
+            tls_address(master).replace(':', " "),
+        ))
     }
 
     /// Generates a certificate and adds it to the store. Its issuer has the same name as that of the first.
@@ -74,6 +86,10 @@ impl TrustStore {
 
 fn url(server: &Server) -> String {
     format!("rediss://{}", tls_address(server))
+}
+
+fn sentinel_node(sentinel: &Server) -> Node {
+    Node::open(format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(sentinel))).unwrap()
 }
 
 fn manager(node: impl Into<Node>) -> LockManager {
@@ -160,14 +176,8 @@ async fn new_connection_of_cluster_pool_trusts_added_ca() {
 async fn sentinel_poller_trusts_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
     let master = store.start_server();
-    let args = store.first.args().join(" ").replace(" --", "\n");
-    let sentinel = Server::start_sentinel(&format!(
-        "{}\ntls-auth-clients no\ntls-replication yes\nsentinel monitor {MASTER_NAME} {} 1\n",
-        args.trim_start_matches('-'),
-        tls_address(&master).replace(':', " "),
-    ));
-    let url = format!("rediss-sentinel://{}/{MASTER_NAME}", tls_address(&sentinel));
-    let manager = manager(Node::open(url).unwrap());
+    let sentinel = store.start_sentinel(&master);
+    let manager = manager(sentinel_node(&sentinel));
     assert_acquires(&manager, "k").await;
 
     let second = store.add_certificate();
@@ -176,4 +186,65 @@ async fn sentinel_poller_trusts_added_ca() {
     sentinel.restart();
     let is_polled = async || sentinel.query::<String>(&["CLIENT", "LIST"]).contains("cmd=sentinel");
     eventually("the manager polls the Sentinel", is_polled).await;
+}
+
+/// Whether an attempt fails with an error that `acquire` retries.
+async fn fails_transiently(manager: &LockManager) -> bool {
+    is_outage(&with_timeout(manager.lock("k").try_acquire()).await.unwrap_err())
+}
+
+#[tokio::test]
+async fn lack_of_descriptors_is_transient_for_every_kind_of_node() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    let (server, cluster) = (store.start_server(), store.start_cluster(1));
+    let (sentinel, seed) = (store.start_sentinel(&server), &cluster.servers[0]);
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
+    let provider = async || Ok::<_, io::Error>(Credentials::new("ann", "right"));
+    let server_type = sentinel::SentinelServerType::Master;
+    let sentinel_pool =
+        sentinel::Config::from_urls(vec![url(&sentinel)], MASTER_NAME.into(), server_type);
+    let nodes = [
+        ("native", Node::open(url(&server)).unwrap()),
+        ("provider", Node::open(url(&server)).unwrap().with_credentials(provider)),
+        ("pool", Config::from_url(url(&server)).create_pool(None).unwrap().into()),
+        ("cluster", Node::cluster([url(seed)]).unwrap()),
+        ("cluster pool", cluster_fixture::pool(vec![url(seed)]).into()),
+        ("sentinel", sentinel_node(&sentinel)),
+    ];
+    let managers = nodes.map(|(name, node)| (name, manager(node)));
+    // This pool would connect to the master without TLS, so only its failure is checked.
+    let sentinel_pool = ("sentinel pool", manager(sentinel_pool.create_pool(None).unwrap()));
+
+    let (limit, mut permanent) = (getrlimit(Resource::Nofile), Vec::new());
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    for (name, manager) in managers.iter().chain([&sentinel_pool]) {
+        if !fails_transiently(manager).await {
+            permanent.push(name);
+        }
+    }
+    setrlimit(Resource::Nofile, limit).unwrap();
+    assert!(permanent.is_empty(), "{permanent:?}");
+    for (name, manager) in &managers {
+        assert_acquires(manager, name).await;
+    }
+}
+
+#[tokio::test]
+async fn tcp_errors_are_transient_with_own_ca_and_unreadable_store() {
+    let Some(store) = TrustStore::in_child_process() else { return };
+    fs::remove_file(&store.file).unwrap();
+    let ca = fs::read(&store.first.cert).unwrap();
+    let manager_for = |url| manager(Node::open(url).unwrap().with_ca(ca.clone()));
+    let server = store.start_server();
+    let restarted = manager_for(url(&server));
+    server.kill();
+    assert!(fails_transiently(&restarted).await, "refused");
+    server.restart();
+    assert_acquires(&restarted, "k").await;
+
+    // A proxy accepts the connection and closes it while its server is down.
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxied = manager_for(format!("rediss://{}", proxy.local_addr().unwrap()));
+    thread::spawn(move || proxy.incoming().for_each(drop));
+    assert!(fails_transiently(&proxied).await, "closed during the handshake");
 }
