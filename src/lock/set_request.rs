@@ -104,6 +104,7 @@ impl LockSetRequest {
     pub async fn acquire(self) -> Result<LockSet> {
         let started = Instant::now();
         let requests = self.build_requests()?;
+        self.engine.check_runtime()?;
         let mut restarts = 0;
         loop {
             match self.acquire_in_order(&requests, started).await {

@@ -199,6 +199,12 @@ fn acquire_outside_runtime_returns_config_error(fixture: Fixture) {
     assert_no_runtime(block_on_without_runtime(request().try_acquire()).unwrap_err());
     assert_no_runtime(block_on_without_runtime(request().acquire_or_extend()).unwrap_err());
     assert_no_runtime(block_on_without_runtime(request().run(async |_| ())).unwrap_err());
+    let (set, any) = (|| manager.lock_all(["a", "b"]), || manager.lock_any(["a", "b"]));
+    assert_no_runtime(block_on_without_runtime(set().acquire()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(set().try_acquire()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(set().run(async |_| ())).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(any().acquire()).unwrap_err());
+    assert_no_runtime(block_on_without_runtime(any().try_acquire()).unwrap_err());
     assert!(fixture.lock_keys().is_empty());
 }
 
