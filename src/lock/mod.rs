@@ -65,7 +65,7 @@ fn build_spec(
         let ttl = *ttl;
         let label = *label;
         let owner = owner.clone();
-        let holder = holder.clone();
+        let holder = holder.clone().or_else(|| engine.settings.holder.clone());
         Ok(LockSpec {
             key,
             ttl,

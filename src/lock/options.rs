@@ -26,7 +26,7 @@ pub(crate) struct Options {
     pub(crate) retry: Retry,
     /// The caller-supplied owner token. If `None`, each attempt generates a random one.
     pub(super) owner: Option<OwnerToken>,
-    /// A readable name for the holder, which becomes the prefix of generated owner tokens.
+    /// A readable name for the holder, which becomes the prefix of generated owner tokens. If `None`, the manager's applies.
     pub(crate) holder: Option<Arc<str>>,
     /// Whether the lock is acquired without a fencing counter.
     pub(crate) unfenced: bool,
@@ -48,7 +48,7 @@ impl Options {
             wait_timeout: None,
             retry: settings.retry.clone(),
             owner: None,
-            holder: settings.holder.clone(),
+            holder: None,
             unfenced: settings.unfenced,
             is_shared: false,
             auto_renew: false,

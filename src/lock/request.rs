@@ -114,7 +114,9 @@ impl LockRequest {
     /// one lock.
     ///
     /// An owner token cannot be combined with [`unfenced`](Self::unfenced), [`holder`](Self::holder) or
-    /// [`shared`](Self::shared). Do not lock both `k` and `{k}` if either has a chosen owner token: the two keys have the
+    /// [`shared`](Self::shared). It overrides [the manager's holder name](crate::LockManagerBuilder::holder).
+    ///
+    /// Do not lock both `k` and `{k}` if either has a chosen owner token: the two keys have the
     /// same fencing counter, so locking one ends the lock on the other.
     pub fn owner(mut self, owner: OwnerToken) -> Self {
         self.options.owner = Some(owner);

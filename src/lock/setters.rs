@@ -96,8 +96,8 @@ macro_rules! setters {
         /// ownership: it is only a prefix of the owner token, the rest of which is generated anew for every attempt.
         ///
         /// The name must have 1 to 64 characters, at most 128 bytes, no control characters and no `/`, or acquiring
-        /// fails with [`Error::Config`](crate::Error::Config). The same error results if the request has both a holder
-        /// name (even one inherited from the manager) and a caller-supplied [`owner`](crate::LockRequest::owner) token.
+        /// fails with [`Error::Config`](crate::Error::Config). The same error results if the request sets both a holder
+        /// name and an [`owner`](crate::LockRequest::owner) token.
         ///
         /// ```
         /// # use redlatch::{Error, LockManager};

@@ -271,8 +271,8 @@ impl LockManagerBuilder {
     /// override it. Default: none.
     ///
     /// Clients that are refused a lock see the name of its holder. [`LockRequest::holder`](crate::LockRequest::holder)
-    /// lists the rules for names. If the manager has a holder name, a request with a caller-supplied
-    /// [`owner`](crate::LockRequest::owner) token fails with [`Error::Config`].
+    /// lists the rules for names. A request's [`owner`](crate::LockRequest::owner) token overrides this name, and such a
+    /// lock shows none.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};

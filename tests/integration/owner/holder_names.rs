@@ -17,6 +17,7 @@ everywhere!(
     holder_name_is_not_parsed_from_other_token_formats,
     invalid_holder_name_is_config_error,
     holder_name_with_chosen_owner_is_config_error,
+    chosen_owner_overrides_holder_name_of_manager,
 );
 
 on_servers!(
@@ -153,10 +154,23 @@ async fn holder_name_with_chosen_owner_is_config_error(fixture: Fixture) {
         manager.lock("k").owner(owner()).holder("db1").await.unwrap_err(),
         manager.lock("k").owner(owner()).holder("db1").acquire_or_extend().await.unwrap_err(),
         manager.lock_all(["k"]).holder("db1").owner(owner()).await.unwrap_err(),
-        named.lock("k").owner(owner()).await.unwrap_err(),
+        named.lock("k").owner(owner()).holder("db1").await.unwrap_err(),
     ];
     for error in both {
         assert!(error.is_config() && error.to_string().contains("holder"), "{error}");
+    }
+}
+
+async fn chosen_owner_overrides_holder_name_of_manager(fixture: Fixture) {
+    let manager = fixture.builder().holder("db1").build().unwrap();
+    let owner = OwnerToken::new("us").unwrap();
+    let guard = manager.lock("k").owner(owner.clone()).await.unwrap();
+    let _joined = manager.lock("k").owner(owner.clone()).acquire_or_extend().await.unwrap();
+    let _set = manager.lock_all(["set"]).owner(owner.clone()).await.unwrap();
+    assert_eq!(guard.owner_token(), &owner);
+    for key in ["k", "set"] {
+        let status = manager.inspect(key).await.unwrap();
+        assert_eq!((status.owner_token(), status.holder()), (Some(&owner), None));
     }
 }
 
