@@ -284,7 +284,7 @@ impl Error {
     }
 
     /// The error of the last attempt if an acquire gave up, or else this error.
-    fn last_cause(&self) -> &Self {
+    pub(crate) fn last_cause(&self) -> &Self {
         match self {
             Self::RetriesExhausted { source, .. } | Self::WaitTimeout { source, .. } => {
                 source.last_cause()

@@ -14,7 +14,7 @@ use tracing::Instrument;
 
 use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
-    engine::Engine,
+    engine::{Engine, outage},
     error::{Error, Result},
     inspect::{self, LockStatus},
     lock::{
@@ -216,7 +216,7 @@ impl Election {
     /// candidates a chance. The delay grows to at most a second while campaigns fail.
     ///
     /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to fail for a
-    /// reason other than an existing leader, such as a wrong password.
+    /// reason other than an existing leader, and again if a permanent error, such as a wrong password, follows an outage.
     ///
     /// In a spawned task, use [`lead_cloned`](Self::lead_cloned). If `work` captures a reference or an
     /// `Arc<dyn Trait>`, the compiler rejects `lead` there with "implementation of `Send` is not general enough".
@@ -301,12 +301,12 @@ impl Election {
         work: impl AsyncFnOnce(&mut S, &LockGuard) -> ControlFlow<T> + Clone,
     ) -> Result<T> {
         let mut failures = 0;
-        let mut has_warned = false;
+        let mut worst_failure = CampaignFailure::Contended;
         loop {
             match self.campaign().await {
                 Ok(guard) => {
                     failures = 0;
-                    has_warned = false;
+                    worst_failure = CampaignFailure::Contended;
                     match guard
                         .while_held(
                             work.clone()(&mut state, &guard).instrument(guard.begin_scope()),
@@ -331,21 +331,44 @@ impl Election {
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
                     failures = u32::saturating_add(failures, 1);
-                    self.log_failure(&error, &mut has_warned);
+                    self.log_failure(&error, &mut worst_failure);
                 }
             }
             sleep(campaign_delay(failures)).await;
         }
     }
 
-    /// Logs a failed campaign. `lead` does not return these errors, so the first error other than a held lock is logged
-    /// as a warning. Later errors are logged at debug level until the next successful campaign.
-    fn log_failure(&self, error: &Error, has_warned: &mut bool) {
-        let key = &*self.name;
-        if error.is_contended() || std::mem::replace(has_warned, true) {
+    /// Logs a failed campaign. `lead` does not return these errors, so one that is worse than all since the last successful
+    /// campaign is logged as a warning.
+    fn log_failure(&self, error: &Error, worst: &mut CampaignFailure) {
+        let (key, failure) = (&*self.name, CampaignFailure::from(error));
+        // The message of `RetriesExhausted` does not include the cause.
+        let error = error.last_cause();
+        if failure <= *worst {
             logging::debug!(target: targets::ELECTION, key, %error, "not elected");
         } else {
+            *worst = failure;
             logging::warn!(target: targets::ELECTION, key, %error, "not elected; campaigns go on");
+        }
+    }
+}
+
+/// Why a campaign failed, from the least to the most serious.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum CampaignFailure {
+    Contended,
+    Transient,
+    Permanent,
+}
+
+impl From<&Error> for CampaignFailure {
+    fn from(error: &Error) -> Self {
+        if error.is_contended() {
+            Self::Contended
+        } else if outage::is_permanent(error) {
+            Self::Permanent
+        } else {
+            Self::Transient
         }
     }
 }

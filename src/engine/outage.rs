@@ -70,6 +70,11 @@ impl From<&Error> for QuorumHealth {
     }
 }
 
+/// Whether permanent errors alone ruled out a majority in the last attempt.
+pub(crate) fn is_permanent(error: &Error) -> bool {
+    matches!(error.last_cause().into(), QuorumHealth::PermanentFailure)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{io, time::Duration};

@@ -3,7 +3,7 @@
 //! A *poll* here is a read of the lock from all nodes, not a `Future::poll`. A release notice carries the leader's
 //! term.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, mem, sync::Arc, time::Duration};
 
 use tokio::{
     sync::oneshot,
@@ -16,7 +16,7 @@ use super::{
     tracker::{LeaderTracker, PollOutcome},
 };
 use crate::{
-    engine::{queue::observers::ReleaseReceiver, quorum::Subscriptions},
+    engine::{outage, queue::observers::ReleaseReceiver, quorum::Subscriptions},
     error::{Error, Result},
     inspect::LockStatus,
     logging, rt, targets,
@@ -55,6 +55,8 @@ pub struct LeaderWatch {
     pending_poll: Option<PendingPoll>,
     /// Number of consecutive polls that found no confirmed leader or reached no majority. Drives the backoff.
     leaderless_polls: u32,
+    /// Whether a permanent error has been logged as a warning since the last successful poll.
+    has_warned: bool,
 }
 
 /// Receives release notices. `subscriptions` keeps the lock's channel subscribed on the nodes.
@@ -79,6 +81,7 @@ impl LeaderWatch {
             next_poll: None,
             pending_poll: None,
             leaderless_polls: 0,
+            has_warned: false,
         }
     }
 
@@ -91,7 +94,8 @@ impl LeaderWatch {
     /// Waits until the leader differs from the one returned last, and returns the new leader, or `None` if there is no
     /// leader any more. The first call returns the current leader, or waits until there is one.
     ///
-    /// This method keeps waiting through outages of any length.
+    /// This method keeps waiting through outages of any length. It also retries a permanent error, such as a missing ACL
+    /// permission, and logs one warning about it until a query succeeds.
     ///
     /// # Cancel safety
     ///
@@ -140,6 +144,7 @@ impl LeaderWatch {
                 self.schedule_retry();
                 continue;
             };
+            self.has_warned &= status.is_err();
             match status {
                 // The result is stale, because `changed` was not called for a long time. Poll again.
                 Ok(_) if finished_at.elapsed() > self.election.options.ttl / 3 => {}
@@ -156,15 +161,20 @@ impl LeaderWatch {
                 }
                 Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error),
                 Err(error) => {
-                    logging::debug!(
-                        target: targets::ELECTION,
-                        key = &*self.election.name,
-                        %error,
-                        "leader query failed"
-                    );
+                    self.log_failure(&error);
                     self.schedule_retry();
                 }
             }
+        }
+    }
+
+    /// Logs a failed poll. `changed` does not return these errors, so a permanent one is a warning, once until a poll succeeds.
+    fn log_failure(&mut self, error: &Error) {
+        let key = &*self.election.name;
+        if outage::is_permanent(error) && !mem::replace(&mut self.has_warned, true) {
+            logging::warn!(target: targets::ELECTION, key, %error, "leader query failed");
+        } else {
+            logging::debug!(target: targets::ELECTION, key, %error, "leader query failed");
         }
     }
 

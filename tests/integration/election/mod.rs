@@ -4,3 +4,4 @@ mod campaign;
 mod failover;
 #[cfg(feature = "test-util")]
 mod observers;
+mod warnings;
