@@ -66,6 +66,9 @@ const PROVIDER_FAILED: &str = "the credentials provider failed";
 const LOOKUP_FAILED: &str = "the dns lookup of";
 /// How servers report an unknown command. Redis uses the second wording inside scripts; Valkey always uses the first.
 const UNKNOWN_COMMAND_MESSAGES: [&str; 2] = ["unknown command", "unknown redis command"];
+/// Lowercase parts of the messages with which a Sentinel rejects our first commands. Redis 6 has backticks for the quotes.
+const SENTINEL_MESSAGES: [&str; 3] = ["command 'evalsha'", "command 'eval'", "command 'select'"];
+const SENTINEL_HINT: &str = "; if this is a Sentinel, use `redis-sentinel://`";
 /// Lowercase parts of messages which show that a script failed. The server normally adds the script's location
 /// (`@user_script`). The other entries match errors that a script returns itself, which have no location.
 const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
@@ -321,6 +324,13 @@ fn describe(error: &RedisError) -> String {
              cluster pool; if you already do, retry when the failover or resharding has ended",
             error.detail().unwrap_or_default()
         ),
+        // `Failure::from` has removed the description along with the arguments.
+        _ if is_unknown_command(error) && is_permanent(error) => {
+            let message = error.detail().map_or_else(|| error.to_string(), str::to_owned);
+            let lowercase = message.to_ascii_lowercase().replace('`', "'");
+            let may_be_sentinel = SENTINEL_MESSAGES.iter().any(|text| lowercase.contains(text));
+            message + if may_be_sentinel { SENTINEL_HINT } else { "" }
+        }
         _ => error.to_string(),
     }
 }
@@ -404,6 +414,21 @@ mod tests {
         let failure = Failure::from(RedisError::from((kind, "", message.to_owned())));
         assert!(failure.to_string().ends_with("unknown command 'HELLO'"), "{failure}");
         assert_eq!(failure.code(), Some("ERR"));
+    }
+
+    #[test]
+    fn unknown_command_names_sentinel_only_for_commands_that_sentinel_lacks() {
+        for (name, has_hint) in [("'EVALSHA'", true), ("`EVAL`", true), ("'HELLO'", false)] {
+            let expected = format!("unknown command {name}");
+            let reply = format!("ERR {expected}, with args beginning with: 'secret'");
+            let failure = Failure::from(server_error(&reply));
+            let hint =
+                if has_hint { "; if this is a Sentinel, use `redis-sentinel://`" } else { "" };
+            assert_eq!(failure.to_string(), expected + hint);
+            assert!(failure.code() == Some("ERR") && failure.is_permanent(), "{failure}");
+        }
+        let provider = (ErrorKind::Io, PROVIDER_FAILED, "unknown command 'eval'".to_owned());
+        assert!(describe(&provider.into()).starts_with(PROVIDER_FAILED));
     }
 
     /// Parses `message` as an error reply.

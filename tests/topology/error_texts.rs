@@ -81,3 +81,17 @@ async fn unknown_auth_command_is_permanent_and_omits_echoed_password() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn sentinel_given_as_server_names_sentinel_scheme() {
+    let master = Server::start();
+    let sentinel = crate::sentinel_fixture::fixed_sentinel(&master, 0);
+    for (path, command) in [("", "EVAL"), ("/1", "SELECT")] {
+        let manager = LockManager::single(sentinel.url() + path).node_timeout(secs(10));
+        let error = with_timeout(manager.build().unwrap().lock("k").acquire()).await.unwrap_err();
+        let text = error.to_string().replace('`', "'");
+        assert!(text.contains(&format!("unknown command '{command}")), "{text}");
+        assert!(!text.contains("ResponseError") && !text.contains("args"), "{text}");
+        assert!(text.ends_with("'; if this is a Sentinel, use 'redis-sentinel://'"), "{text}");
+    }
+}
