@@ -53,6 +53,8 @@ pub(super) struct SettingsBuilder {
     /// Credentials for the Sentinels, from `sentinel_user` and `sentinel_pass`.
     sentinel_login: Login,
     database: Option<i64>,
+    /// The value of Symfony's `dbindex`. It is ignored and not refused, because hosts that share such a URL exclude each other.
+    ignored_database: Option<String>,
     protocol: Option<ProtocolVersion>,
     /// Whether connections omit `CLIENT SETINFO`.
     skips_client_info: bool,
@@ -115,6 +117,7 @@ impl SettingsBuilder {
             login: Login::default(),
             sentinel_login: Login::default(),
             database: None,
+            ignored_database: None,
             protocol: None,
             skips_client_info: false,
             ignored_parts: Vec::new(),
@@ -188,7 +191,11 @@ impl SettingsBuilder {
         {
             return Err(UrlError::from(format!("the parameter `{name}` is not supported; {hint}")));
         }
-        self.ignored_parts.push(format!("the parameter `{name}`").into());
+        if name == "dbindex" {
+            self.ignored_database = Some(value.to_owned());
+        } else {
+            self.ignored_parts.push(format!("the parameter `{name}`").into());
+        }
         Ok(())
     }
 
@@ -226,6 +233,9 @@ impl SettingsBuilder {
     }
 
     pub(super) fn build(mut self) -> UrlSettings {
+        let database = self.database.unwrap_or_default();
+        self.ignored_parts
+            .extend(self.ignored_database.map(|value| describe_dbindex(&value, database)));
         if self.login.lacks_password() {
             self.ignored_parts.push(super::USER_WITHOUT_PASSWORD.into());
         }
@@ -238,15 +248,21 @@ impl SettingsBuilder {
             settings = settings.set_skip_set_lib_name();
         }
         let sentinel_settings = self.sentinel_login.apply_to(settings.clone());
-        let settings = settings
-            .set_db(self.database.unwrap_or_default())
-            .set_protocol(self.protocol.unwrap_or_default());
+        let settings = settings.set_db(database).set_protocol(self.protocol.unwrap_or_default());
         UrlSettings {
             settings: self.login.apply_to(settings),
             sentinel_settings,
             ignored_parts: self.ignored_parts,
         }
     }
+}
+
+/// Describes the ignored parameter `dbindex`. If its value is not the `database` in use, warns against a rolling change.
+fn describe_dbindex(value: &str, database: i64) -> Cow<'static, str> {
+    if value.parse() == Ok(database) {
+        return "the parameter `dbindex`".into();
+    }
+    format!("the parameter `dbindex`; locks are in database {database}, and you must stop all hosts before you change that").into()
 }
 
 impl Login {

@@ -202,6 +202,21 @@ fn harmless_unknown_parts_are_ignored_with_warning() {
 }
 
 #[test]
+fn dbindex_is_ignored_and_warning_names_database_in_use() {
+    for (url, database) in
+        [("redis://a?dbindex=2", 0), ("redis://a/1?dbindex=2", 1), ("redis://a?dbindex=x&db=3", 3)]
+    {
+        assert_eq!(settings(url).db(), database, "{url}");
+        let ignored = ignored(url);
+        assert!(ignored.contains(&format!("database {database}")), "{url}: {ignored}");
+        assert!(ignored.contains("stop all hosts"), "{url}: {ignored}");
+    }
+    for url in ["redis://a?dbindex=0", "redis://a?dbindex=2&db=2"] {
+        assert_eq!(ignored(url), "the parameter `dbindex`", "{url}");
+    }
+}
+
+#[test]
 fn overlong_host_name_is_rejected() {
     let name = |length| "h".repeat(length);
     assert_eq!(names(&parse_servers([format!("redis://{}:1", name(253))]).unwrap()).len(), 255);
