@@ -13,8 +13,8 @@ use crate::{
         command::{Command, Identity, KeyState, ReleaseReply, Response},
         release::hashed_release_id,
     },
-    engine::{Engine, outage::QuorumHealth},
-    error::{Error, Result},
+    engine::{Engine, outage},
+    error::{Error, NodeError, Result},
     types::{attempt_id::AttemptId, key::Key, token::OwnerToken},
 };
 
@@ -31,8 +31,7 @@ pub(crate) async fn release_by_owner(
     };
     // The attempt ID of a chosen owner is in the fence, so even an unfenced manager reads that if it can.
     let may_skip_fence = |error: &Error| {
-        let is_permanent =
-            error.is_config() || matches!(error.into(), QuorumHealth::PermanentFailure);
+        let is_permanent = error.is_config() || outage::is_permanent(error);
         engine.settings.unfenced && owner.looks_generated() && is_permanent
     };
     let (status, key) = match read(false).await {
@@ -105,25 +104,45 @@ pub(crate) async fn release_readers(
     Ok(released_count)
 }
 
-/// Deletes a kept or done key from every node that has it, even if those are a minority. Returns the number of nodes on
-/// which it was deleted.
+/// Like [`delete_marks`], but fails if the mark may remain on enough nodes to block an acquire.
+pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
+    let MarkDeletion { key, deleted_count, errors } = delete_marks(engine, key).await?;
+    check_majority(engine, errors, &key.name)?;
+    Ok(deleted_count)
+}
+
+/// The result of [`delete_marks`].
+pub(crate) struct MarkDeletion {
+    key: Arc<Key>,
+    /// The number of nodes on which the key was deleted.
+    pub(crate) deleted_count: usize,
+    /// The errors of the nodes that may still have the mark, because their read or their deletion failed.
+    errors: Vec<NodeError>,
+}
+
+/// Deletes a kept or done key from every node that has it, even if those are a minority.
 ///
 /// This is safe because a marked key belongs to a released lock, so no holder relies on it for its majority. A held
 /// lock is left untouched.
-pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
+pub(crate) async fn delete_marks(engine: &Engine, key: String) -> Result<MarkDeletion> {
     let status = inspect(engine, key.clone()).await?;
     let fencing = engine.settings.fencing(engine.settings.unfenced);
     let key = Arc::new(engine.build_key(key, fencing)?);
     let nodes = &engine.quorum;
     let delete_mark = async |(node, vote): (usize, &NodeVote)| {
-        let Some((value, id, token)) = vote.mark() else { return false };
+        if let Some(error) = vote.error() {
+            return Err(error.clone());
+        }
+        let Some((value, id, token)) = vote.mark() else { return Ok(false) };
         let identity = Identity { key: key.clone(), owner: value, attempt_id: id };
         let release = Command::Release { release_id: Some(token), keep_marked: None };
-        let response = nodes.client(node).execute(&identity, release).await;
-        matches!(response, Ok(Response::Released(ReleaseReply::Deleted)))
+        let response = nodes.client(node).execute(&identity, release).await?;
+        Ok(matches!(response, Response::Released(ReleaseReply::Deleted)))
     };
-    let deleted = join_all(status.votes().iter().enumerate().map(delete_mark)).await;
-    Ok(deleted.into_iter().filter(|is_deleted| *is_deleted).count())
+    let results = join_all(status.votes().iter().enumerate().map(delete_mark)).await;
+    let deleted_count = results.iter().filter(|result| matches!(result, Ok(true))).count();
+    let errors = results.into_iter().filter_map(Result::err).collect();
+    Ok(MarkDeletion { key, deleted_count, errors })
 }
 
 fn reader_key(engine: &Engine, name: &str) -> Result<Arc<Key>> {

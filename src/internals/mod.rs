@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::timeout;
 
-use crate::{Error, LockManager, engine::outage::QuorumHealth};
+use crate::{Error, LockManager, engine::outage::QuorumHealth, inspect::remove};
 
 // Earlier versions exported the parsers under this name.
 #[cfg(feature = "model")]
@@ -32,6 +32,15 @@ pub const DEFAULT_OUTAGE_TIMEOUT: Duration = crate::acquire::policy::DEFAULT_OUT
 pub fn is_outage(error: &Error) -> bool {
     error.is_unavailable()
         && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
+}
+
+/// Like [`LockManager::forget_marks`], but a node that fails during the deletion causes no error.
+///
+/// # Errors
+///
+/// As [`LockManager::inspect`].
+pub async fn delete_marks(manager: &LockManager, key: &str) -> Result<usize, Error> {
+    Ok(remove::delete_marks(manager.engine(), key.to_owned()).await?.deleted_count)
 }
 
 /// Opens the first connection to each node, and waits until each is open or has failed.

@@ -43,6 +43,7 @@ use crate::{
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[must_use = "the work may have failed, and `Once::Failed` has its error"]
 pub enum Once<T, E> {
     /// This call ran the work successfully, and marked the key as done.
     Ran(T),
@@ -171,8 +172,8 @@ impl LockGuard {
     /// [`run_once`](LockRequest::run_once) calls this method when its work succeeds. While a key is marked as done,
     /// `try_acquire` returns [`Error::AlreadyHeld`] with `is_done` set, `acquire` waits, and
     /// [`inspect`](crate::LockManager::inspect) [reports the mark](crate::LockStatus::is_done). No owner token can take
-    /// over the key, not even the one that marked it. Only the command `redlatch break` removes the mark early. A
-    /// [`min_hold`](LockRequest::min_hold) no longer applies.
+    /// over the key, not even the one that marked it. Only [`forget_marks`](crate::LockManager::forget_marks) and the
+    /// command `redlatch break` remove the mark early. A [`min_hold`](LockRequest::min_hold) no longer applies.
     ///
     /// A key counts as done for as long as a majority of nodes has the mark. The mark is written only where the lock
     /// was held, which after a contended acquire may be a bare majority. While one of those nodes is down, later

@@ -329,9 +329,12 @@ impl LockManager {
         inspect::inspect(&self.engine, key.into()).await
     }
 
-    /// Deletes a key from every node on which it is marked as [done](LockGuard::complete) or is kept for `min_hold`,
-    /// and returns the number of those nodes. This includes marks on a minority of the nodes, which
-    /// [`inspect`](Self::inspect) does not report. A held lock is left untouched. Only for the CLI.
+    /// Removes the [done mark](LockGuard::complete) of a key, so that [`run_once`](LockRequest::run_once) runs its work
+    /// again. This also ends the [`min_hold`](LockRequest::min_hold) of a lock that has been released. A held lock is left
+    /// untouched.
+    ///
+    /// Returns the number of nodes on which the key was deleted. This includes marks on a minority of the nodes, which
+    /// [`inspect`](Self::inspect) does not report.
     ///
     /// # Cancel safety
     ///
@@ -339,9 +342,21 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no majority answered within the node timeout, [`Error::Config`] for a key out of
-    /// range. A node that fails during the deletion causes no error and is not counted.
-    #[doc(hidden)]
+    /// [`Error::Unavailable`] unless a majority of the nodes has deleted the mark or does not have it; call the method
+    /// again then. [`Error::Config`] for a key out of range.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::LockManager;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::in_memory();
+    /// manager.lock("import").await?.complete(Duration::from_secs(86_400)).await?;
+    /// assert_eq!(manager.forget_marks("import").await?, 1);
+    /// let _guard = manager.lock("import").try_acquire().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn forget_marks(&self, key: impl Into<String>) -> Result<usize> {
         remove::forget_marks(&self.engine, key.into()).await
     }

@@ -68,6 +68,7 @@ use crate::{
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
+#[must_use = "a preflight neither fails nor logs, so check its findings"]
 pub struct Preflight {
     findings: Vec<Finding>,
     notes: Vec<String>,

@@ -112,7 +112,7 @@ async fn every_kind_of_request_logs_acquire_and_runs_work_in_hold_span_in_memory
         work();
         Ok::<_, ()>(())
     });
-    once.await.unwrap();
+    assert!(matches!(once.await.unwrap(), redlatch::Once::Ran(())));
     let election = manager.election("leader");
     let lead = election.lead(async |_| {
         work();

@@ -44,9 +44,9 @@ async fn preflight_does_not_modify_keys() {
     server.command(&["SET", "redlatch-preflight:none", "mine"]);
     server.command(&["SET", "{redlatch-preflight}:fence", "7"]);
     let before = server.dump_all();
-    run_preflight(LockManager::single(server.url())).await;
+    drop(run_preflight(LockManager::single(server.url())).await);
     let rules = ["~*", "+eval"];
-    run_preflight(LockManager::single(server.create_user("limited", "secret", &rules))).await;
+    drop(run_preflight(LockManager::single(server.create_user("limited", "secret", &rules))).await);
     assert_eq!(server.dump_all(), before);
 }
 
@@ -56,7 +56,7 @@ async fn preflight_sends_three_commands_per_node() {
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     with_timeout(manager.ping()).await;
     let monitor = Monitor::start(&server);
-    with_timeout(manager.preflight()).await;
+    drop(with_timeout(manager.preflight()).await);
     let commands = monitor.commands();
     assert_eq!(commands.len(), 3, "{commands:?}");
 }
@@ -69,7 +69,7 @@ async fn preflight_script_declares_same_keys_as_lock() {
         let manager = builder.node_timeout(secs(10)).build().unwrap();
         with_timeout(manager.ping()).await;
         let monitor = Monitor::start(&server);
-        with_timeout(manager.preflight()).await;
+        drop(with_timeout(manager.preflight()).await);
         let mut commands = monitor.commands().into_iter();
         commands.find(|line| line.contains("\"EVAL\"")).unwrap()
     };

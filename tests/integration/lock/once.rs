@@ -367,3 +367,35 @@ async fn forget_marks_removes_partial_done_marks(fixture: Fixture) {
     assert_eq!(with_timeout(manager.forget_marks("k")).await.unwrap(), 0);
     with_timeout(held.release()).await.unwrap();
 }
+
+#[tokio::test]
+async fn forget_marks_is_unavailable_if_mark_may_remain_on_majority() {
+    // The numbers of servers that refuse the deletion, and that are down.
+    for (refusing, down, expected) in [(1, 0, Some(2)), (2, 0, None), (3, 0, None), (1, 1, None)] {
+        let fixture = Fixture::with_servers(3);
+        let (manager, servers) = (fixture.manager(), fixture.servers());
+        let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
+        fixture.wait_until_set("k").await;
+        with_timeout(guard.complete(KEEP)).await.unwrap();
+        let is_marked = |server: &Server| server.pttl("k") > Some(KEEP / 2);
+        eventually("every server has the mark", async || servers.iter().all(is_marked)).await;
+        for server in &servers[..refusing] {
+            server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+        }
+        servers[3 - down..].iter().for_each(Server::kill);
+        let result = with_timeout(manager.forget_marks("k")).await;
+        assert_eq!(result.map_err(|error| error.is_unavailable()), expected.ok_or(true));
+        assert!(servers[..refusing].iter().all(is_marked));
+    }
+}
+
+/// This does not compile unless both types are `#[must_use]`.
+#[tokio::test]
+#[deny(unfulfilled_lint_expectations)]
+async fn unused_once_and_preflight_cause_compiler_warnings() {
+    let manager = Fixture::in_memory(1).manager();
+    #[expect(unused_must_use, reason = "the test is for this warning")]
+    run_succeeding(manager.lock("k")).await.unwrap();
+    #[expect(unused_must_use, reason = "the test is for this warning")]
+    manager.preflight().await;
+}

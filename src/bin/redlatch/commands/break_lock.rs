@@ -8,7 +8,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use redlatch::{LockManager, LockStatus, Node, NodeVote, internals::is_outage};
+use redlatch::{
+    LockManager, LockStatus, Node, NodeVote,
+    internals::{delete_marks, is_outage},
+};
 use serde::Serialize;
 
 use super::inspect::{LockReport, format_votes, held_permits, try_held_permits};
@@ -65,7 +68,7 @@ impl Request<'_> {
         let outcome = match self.break_whole_lock(key, &status).await? {
             // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or
             // kept for a minimum hold time) can still block an acquire.
-            Outcome::NotHeld if self.manager.forget_marks(key).await? > 0 => Outcome::Cleared,
+            Outcome::NotHeld if delete_marks(self.manager, key).await? > 0 => Outcome::Cleared,
             outcome => outcome,
         };
         let mut report = Report::new(key, outcome, &status, None);
