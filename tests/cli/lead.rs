@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tokio::time::sleep;
 
 use crate::isolation::isolated_command;
 use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually, with_timeout};
+use crate::support::{Server, eventually, secs, with_timeout};
 use crate::workdir::{WorkDir, heartbeat_script};
 
 const TTL: Duration = Duration::from_secs(3);
@@ -48,7 +49,7 @@ async fn next_leader(workdirs: &[WorkDir], terms: &[u64]) -> usize {
         if let Some(leader) = workdirs.iter().position(is_new) {
             return leader;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -207,6 +208,36 @@ async fn leader_subcommand_shows_current_leader_and_changes() {
     leader.signal(Signal::TERM);
     leader.finish().await.assert_code(143);
     assert_eq!(watch.next_stdout_line().await, "job has no leader");
+}
+
+#[tokio::test]
+async fn leader_watch_warns_once_for_each_outage() {
+    let servers = [Server::start()];
+    let server = &servers[0];
+    let url = server.create_user("watcher", "right", &["~*", "&*", "+@all"]);
+    let election = redlatch::LockManager::single(server.url()).node_timeout(secs(10));
+    let election = election.build().unwrap().election("job").ttl(secs(600));
+    let first = election.clone().holder("first").campaign().await.unwrap();
+    let mut command = redlatch(&servers, &["--json", "leader", "--watch", "job"]);
+    let mut watch = Running::start(command.env("REDLATCH_NODES", url));
+    assert!(watch.next_stdout_line().await.contains("first"));
+
+    server.command(&["ACL", "SETUSER", "watcher", "-@scripting"]);
+    let warning = watch.wait_for_event("warning").await;
+    assert!(warning["message"].as_str().unwrap().contains("leader of job"), "{warning}");
+    // The release notice needs no query. Without a leader, the queries are a second apart.
+    first.release().await.unwrap();
+    sleep(secs(3)).await;
+    let _second = election.holder("second").campaign().await.unwrap();
+    server.command(&["ACL", "SETUSER", "watcher", "+@scripting"]);
+    while !watch.next_stdout_line().await.contains("second") {}
+    // The observer and the check for outages each send one query in 5 s, so both are among these.
+    let queries = server.script_calls();
+    eventually("the outage has ended", async || server.script_calls() >= queries + 3).await;
+
+    server.kill();
+    let warning = watch.wait_for_event("warning").await;
+    assert!(!warning["message"].as_str().unwrap().contains("permissions"), "{warning}");
 }
 
 #[cfg(target_os = "linux")]

@@ -90,7 +90,7 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
         Task::Lead(lead) => lead::lead(lead, manager, &options, reporter).await,
         Task::Leader { name, watch: false } => leader::leader(&name, manager, &options).await,
         Task::Leader { name, watch: true } => {
-            output::until_stdout_closed(leader::watch(&name, manager, &options)).await
+            output::until_stdout_closed(leader::watch(&name, manager, &options, reporter)).await
         }
         Task::List { pattern, limit, watch: false } => {
             list::list(&pattern, limit.get(), manager, &options).await
