@@ -38,6 +38,7 @@ mod leftovers;
 mod list;
 mod loss;
 mod messages;
+mod min_hold;
 mod nested;
 mod no_wait;
 mod nodes;

@@ -44,8 +44,8 @@ const MIN_SIMILARITY: f64 = 0.8;
 /// A shorter name is part of a setting's name only by chance.
 const MIN_PART_LENGTH: usize = 3;
 
-/// Lower bound of the release timeout for `run --once`.
-const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The library's default release timeout, which is the lower bound of the one for `run --once` and `--min-hold`.
+pub(crate) const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Options {
     /// Fills in missing options from the environment. A variable is not read if its option was given.
@@ -181,9 +181,9 @@ pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager,
         None => builder,
     };
     let builder = match &cli.task {
-        // With `--once`, the release marks the key as done. Losing that mark would let the command run again, so keep
-        // retrying the release for as long as the lock can last.
-        Task::Run(run) if run.once.is_some() => {
+        // With `--once` or `--min-hold`, the release writes a mark. Losing that mark would let the command run again, so
+        // keep retrying the release for as long as the lock can last.
+        Task::Run(run) if run.once.is_some() || run.min_hold_beyond_ttl().is_some() => {
             builder.release_timeout(run.ttl().max(MIN_RELEASE_TIMEOUT))
         }
         _ => builder,

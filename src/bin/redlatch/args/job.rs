@@ -198,6 +198,11 @@ impl Run {
         self.max_hold.map_or(ttl, |max_hold| max_hold.min(ttl))
     }
 
+    /// The time of `--min-hold` if it exceeds the TTL. A shorter hold is covered by the key's expiry, even without a release.
+    pub(crate) fn min_hold_beyond_ttl(&self) -> Option<Duration> {
+        self.min_hold.filter(|min_hold| *min_hold > self.ttl())
+    }
+
     /// The keys whose holders are reported while waiting: the lock itself, or the first slots of a semaphore.
     pub(crate) fn keys_to_inspect(&self) -> Vec<String> {
         let slots = |permits: usize| 0..permits.min(MAX_INSPECTED_SLOTS);

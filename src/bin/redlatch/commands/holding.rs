@@ -5,21 +5,35 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{LockGuard, RenewalEvent};
+use redlatch::{Error, LockGuard, RenewalEvent};
 use tokio::{
     select,
     time::{Instant, sleep},
 };
 
 use crate::{
+    config::MIN_RELEASE_TIMEOUT,
     exit,
     output::{event::Event, format, reporter::Reporter},
     process::signals::Signals,
 };
 
-/// Time limit for a release that writes no done mark. It is longer than the manager's release timeout, so that the user
-/// normally gets the manager's error, which names the unresponsive server.
+/// Time limit for a release that is not retried until the lock expires. It is longer than the manager's default release timeout,
+/// so that the user normally gets the manager's error, which names the unresponsive server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// What a release must achieve, which decides how long it is retried.
+#[derive(Clone, Copy)]
+pub(super) enum Release {
+    /// Frees the lock, or keeps it for a `--min-hold` that its expiry covers anyway.
+    Plain,
+    /// Keeps the key for a `--min-hold` that ends after the lock's deadline. Retried for a TTL.
+    MinHold,
+    /// The same after TERM, INT or QUIT, when the exit must not be delayed.
+    InterruptedMinHold,
+    /// Marks the key as done for this long. Retried for a TTL.
+    Done(Duration),
+}
 
 /// Returns a callback that reports when renewals start to fail, and when they recover.
 pub(super) fn renewal_callback(
@@ -64,49 +78,61 @@ pub(super) async fn extend_and_forget(guard: LockGuard, exit_code: u8, reporter:
     exit_code
 }
 
-/// Releases the lock after the command has exited. If `done_ttl` is set, marks the key as done for that long. TERM or
-/// INT cancels the wait for unresponsive servers.
+/// Releases the lock after the command has exited. TERM or INT cancels the wait for unresponsive servers.
 ///
 /// Returns `exit_code`, or `exit::LOST` if the lock was lost before the command ended.
 pub(super) async fn release(
     guard: LockGuard,
-    done_ttl: Option<Duration>,
+    kind: Release,
     exit_code: u8,
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> u8 {
     let key = guard.key().to_owned();
     let was_valid = guard.is_valid();
-    let valid_until = guard.valid_until();
+    // From then on, `NotHeld` does not show that the lock was lost while the command ran. It may have expired during the release,
+    // or a server may have restarted during the retries.
+    let inconclusive_from = match kind {
+        Release::Done(_) => guard.valid_until(),
+        _ => guard.valid_until().min(Instant::now() + MIN_RELEASE_TIMEOUT),
+    };
+    let has_time_limit = matches!(kind, Release::Plain | Release::InterruptedMinHold);
     let released = async {
-        match done_ttl {
-            Some(done_ttl) => guard.complete(done_ttl).await,
-            None => guard.release().await,
+        match kind {
+            Release::Done(done_ttl) => guard.complete(done_ttl).await,
+            _ => guard.release().await,
         }
     };
-    let unconfirmed_reason = select! {
+    let released = select! {
         biased;
-        released = released => match released {
-            Ok(()) if was_valid => {
-                reporter.emit(&Event::Released { key, exit_code });
-                return exit_code;
-            }
-            // The release failed, but there is no sign that the lock was lost while the command ran: either the servers
-            // did not confirm the release, or the lock expired only during it.
-            Err(error) if was_valid && (!error.is_not_held() || valid_until <= Instant::now()) => {
-                format::error_chain(&error)
-            }
-            _ => {
-                reporter.emit(&Event::Unprotected { key });
-                return exit::LOST;
-            }
-        },
-        signal = signals.next_terminating() => format!("interrupted by signal {}", signal.as_raw()),
-        () = sleep(RELEASE_TIMEOUT), if done_ttl.is_none() => "no answer in time".to_owned(),
+        released = released => Some(released),
+        signal = signals.next_terminating() => {
+            reporter.emit(&unconfirmed(kind, key, format!("interrupted by signal {}", signal.as_raw())));
+            return exit_code;
+        }
+        () = sleep(RELEASE_TIMEOUT), if has_time_limit => None,
     };
-    reporter.emit(&match done_ttl {
-        Some(_) => Event::NotRemembered { key, message: unconfirmed_reason },
-        None => Event::NotReleased { key, message: unconfirmed_reason },
+    let is_lost = |error: &Error| error.is_not_held() && Instant::now() < inconclusive_from;
+    if !was_valid || matches!(&released, Some(Err(error)) if is_lost(error)) {
+        reporter.emit(&Event::Unprotected { key });
+        return exit::LOST;
+    }
+    reporter.emit(&match released {
+        Some(Ok(())) => Event::Released { key, exit_code },
+        Some(Err(error)) => unconfirmed(kind, key, format::error_chain(&error)),
+        None => unconfirmed(kind, key, "no answer in time".to_owned()),
     });
     exit_code
+}
+
+/// The event for a release that is unconfirmed because of `reason`.
+fn unconfirmed(kind: Release, key: String, reason: String) -> Event {
+    match kind {
+        Release::Plain => Event::NotReleased { key, message: reason },
+        Release::MinHold | Release::InterruptedMinHold => Event::MinHoldUnconfirmed {
+            key,
+            message: format!("--min-hold may end early: {reason}"),
+        },
+        Release::Done(_) => Event::NotRemembered { key, message: reason },
+    }
 }

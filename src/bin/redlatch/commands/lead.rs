@@ -8,7 +8,7 @@ use redlatch::{Election, Error, LockGuard, LockManager};
 use rustix::process::Signal;
 use tokio::{select, time::sleep};
 
-use super::holding::{extend_and_forget, release, renewal_callback};
+use super::holding::{Release, extend_and_forget, release, renewal_callback};
 use crate::{
     args::{Lead, Options},
     exit::{self, Failure},
@@ -87,7 +87,7 @@ async fn run_term(
 ) -> Option<u8> {
     match job.run(&guard, signals, reporter).await {
         Ok(Outcome::Exited { code, all_exited: true, .. }) => {
-            Some(release(guard, None, code, signals, reporter).await)
+            Some(release(guard, Release::Plain, code, signals, reporter).await)
         }
         // A process of the job is still running, so keep the lock until its TTL ends.
         Ok(Outcome::Exited { code, all_exited: false, .. }) => {
@@ -102,7 +102,7 @@ async fn run_term(
         Err(error) => {
             let code = exit::from_spawn_error(&error);
             reporter.emit(&Event::failed(job.spawn_error_message(&error), code));
-            Some(release(guard, None, code, signals, reporter).await)
+            Some(release(guard, Release::Plain, code, signals, reporter).await)
         }
     }
 }

@@ -90,13 +90,16 @@ pub(crate) enum Event {
     Released { key: String, exit_code: u8 },
     /// The command exited, but the servers did not confirm the release.
     NotReleased { key: String, message: String },
+    /// Like `NotReleased`, for a release that was to keep the key for `--min-hold`.
+    #[serde(rename = "not-released")]
+    MinHoldUnconfirmed { key: String, message: String },
     /// The command succeeded under `--once`, but the servers did not confirm that the key is marked as done.
     NotRemembered { key: String, message: String },
     /// The command exited with 0, but TERM, INT or QUIT interrupted the job, which `--once` does not count as success.
     NotDone { key: String, signal: i32 },
     /// The lock was lost before the command ended.
     Unprotected { key: String },
-    /// A setting is probably wrong, a wait may deadlock, or the watchdog could not be started.
+    /// A setting is probably wrong, a wait may deadlock, the watchdog could not be started, or `leader --watch` cannot query.
     Warning { message: String },
     /// The library logged an event about one node, such as that it is unreachable.
     Node { node: String, message: String },
@@ -207,7 +210,7 @@ impl Display for Event {
 }
 
 impl Event {
-    /// Formats the events about the end of the command and the release.
+    /// Formats the events about the end of the command.
     fn fmt_termination(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ending { key, reason, remaining_ms } => {
@@ -244,17 +247,43 @@ impl Event {
                 f.write_str("the command is waiting for the terminal: bring it to the foreground, or redirect its input")
             }
             Self::NotSuspended { .. } => f.write_str("a command that holds a lock cannot be suspended"),
+            event => event.fmt_release(f),
+        }
+    }
+
+    /// Formats the events about the release.
+    fn fmt_release(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
             Self::NotReleased { key, message } => {
-                write!(f, "could not confirm the release of {}; it may stay locked until its TTL expires: {message}", printable(key))
+                write!(
+                    f,
+                    "could not confirm the release of {}; it may stay locked until its TTL expires: {message}",
+                    printable(key)
+                )
+            }
+            Self::MinHoldUnconfirmed { key, message } => {
+                write!(f, "could not confirm the release of {}; {message}", printable(key))
             }
             Self::NotRemembered { key, message } => {
-                write!(f, "could not confirm that {} is marked as done; the command may run again: {message}", printable(key))
+                write!(
+                    f,
+                    "could not confirm that {} is marked as done; the command may run again: {message}",
+                    printable(key)
+                )
             }
             Self::NotDone { key, signal } => {
-                write!(f, "{} is not marked as done: the command was interrupted by signal {signal}, and may run again", printable(key))
+                write!(
+                    f,
+                    "{} is not marked as done: the command was interrupted by signal {signal}, and may run again",
+                    printable(key)
+                )
             }
             Self::Unprotected { key } => {
-                write!(f, "{} was lost before the command ended: the last part of it ran without the lock", printable(key))
+                write!(
+                    f,
+                    "{} was lost before the command ended: the last part of it ran without the lock",
+                    printable(key)
+                )
             }
             Self::Released { key, .. } => write!(f, "released {}", printable(key)),
             // `Display::fmt` handles all other events.

@@ -8,10 +8,11 @@ mod not_acquired;
 use std::time::Duration;
 
 use redlatch::{LockGuard, LockManager, LockStatus, Waiter};
+use tokio::time::Instant;
 
 use self::not_acquired::NotAcquired;
 use super::{
-    holding::{extend_and_forget, release},
+    holding::{Release, extend_and_forget, release},
     inspect::format_votes,
 };
 use crate::{
@@ -95,6 +96,7 @@ async fn run_under_lock(
     signals: &mut Signals,
     reporter: &Reporter,
 ) -> u8 {
+    let min_hold_end = run.min_hold_beyond_ttl().map(|min_hold| Instant::now() + min_hold);
     match job.run(&guard, signals, reporter).await {
         Ok(Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }) => {
             let mut done_ttl = run.once.filter(|_| exited_with_zero);
@@ -107,7 +109,14 @@ async fn run_under_lock(
             if !all_exited && done_ttl.is_none() {
                 return extend_and_forget(guard, code, reporter).await;
             }
-            release(guard, done_ttl, code, signals, reporter).await
+            let outlasts_lock = guard.is_valid() && min_hold_end > Some(guard.valid_until());
+            let kind = match done_ttl {
+                Some(done_ttl) => Release::Done(done_ttl),
+                None if !outlasts_lock => Release::Plain,
+                None if interrupted_by.is_some() => Release::InterruptedMinHold,
+                None => Release::MinHold,
+            };
+            release(guard, kind, code, signals, reporter).await
         }
         // Dropping the guard releases any remaining keys, so that the next holder need not wait for them to expire.
         Ok(Outcome::Lost { .. }) => exit::LOST,
@@ -126,7 +135,14 @@ async fn run_under_lock(
             };
             match guard {
                 Ok(guard) => {
-                    release(guard, None, exit::from_spawn_error(&error), signals, reporter).await
+                    release(
+                        guard,
+                        Release::Plain,
+                        exit::from_spawn_error(&error),
+                        signals,
+                        reporter,
+                    )
+                    .await
                 }
                 // The guard is gone, so the lock cannot be released. It expires after its TTL.
                 Err(_) => exit::from_spawn_error(&error),
