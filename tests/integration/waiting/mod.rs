@@ -4,6 +4,7 @@
 mod all_kinds;
 mod fairness;
 mod hand_over;
+#[cfg(feature = "test-util")]
 mod not_waiting;
 mod outage;
 mod queue;
