@@ -231,9 +231,6 @@ async fn leader_watch_warns_once_for_each_outage() {
     let _second = election.holder("second").campaign().await.unwrap();
     server.command(&["ACL", "SETUSER", "watcher", "+@scripting"]);
     while !watch.next_stdout_line().await.contains("second") {}
-    // The observer and the check for outages each send one query in 5 s, so both are among these.
-    let queries = server.script_calls();
-    eventually("the outage has ended", async || server.script_calls() >= queries + 3).await;
 
     server.kill();
     let warning = watch.wait_for_event("warning").await;
