@@ -112,6 +112,18 @@ async fn ctrl_c_ends_command_and_ctrl_z_does_not_suspend_it() {
     }
 }
 
+#[tokio::test]
+async fn ctrl_c_keeps_short_time_limit_for_release_of_min_hold() {
+    let server = Server::start();
+    let line = "redlatch run --ttl 10m --min-hold 1h k -- sh -c 'echo up; exec sleep 600'; exit $?";
+    let mut session = Session::start(&server, line);
+    session.wait_for_output("up").await;
+    server.pause();
+    session.type_keys("\x03").await;
+    session.wait_for_output("--min-hold may end early").await;
+    assert_eq!(session.end().await, Some(130));
+}
+
 /// `top`, `more` and `runuser` handle Ctrl-Z by sending STOP to themselves.
 #[tokio::test]
 async fn command_that_stops_itself_with_terminal_is_continued() {

@@ -225,11 +225,8 @@ impl Supervisor<'_> {
     /// Which leftover processes to terminate after the main process has exited with `code`. Processes outside the job's
     /// group keep running only if the job was not interrupted and the lock is still valid.
     fn scope_after_exit(&self, code: u8) -> Scope {
-        // If the job has the terminal, Ctrl-C does not reach redlatch, so the exit code is the only sign of it.
-        let is_ctrl_c =
-            code == exit::signal_code(Signal::INT.as_raw()) && Terminal::is_interactive();
         let was_interrupted =
-            self.interrupted_by.is_some() || is_ctrl_c || self.was_signalled && code != 0;
+            self.interrupted_by.is_some() || is_ctrl_c(code) || self.was_signalled && code != 0;
         if was_interrupted || !self.guard.is_valid() { Scope::Descendants } else { Scope::Group }
     }
 
@@ -416,4 +413,10 @@ impl Supervisor<'_> {
 /// How long before the lock expires any remaining processes are sent KILL.
 fn kill_margin(grace: Duration) -> Duration {
     (grace / 4).min(Duration::from_secs(1))
+}
+
+/// Whether Ctrl-C has ended a job that exited with `code`. If the job has the terminal, the signal does not reach redlatch, so
+/// the exit code is the only sign of it.
+pub(crate) fn is_ctrl_c(code: u8) -> bool {
+    code == exit::signal_code(Signal::INT.as_raw()) && Terminal::is_interactive()
 }

@@ -25,7 +25,7 @@ use crate::{
         reporter::Reporter,
     },
     process::{
-        Job, Outcome, program,
+        Job, Outcome, is_ctrl_c, program,
         signals::{FORWARDED, Signals},
     },
 };
@@ -113,7 +113,7 @@ async fn run_under_lock(
             let kind = match done_ttl {
                 Some(done_ttl) => Release::Done(done_ttl),
                 None if !outlasts_lock => Release::Plain,
-                None if interrupted_by.is_some() => Release::InterruptedMinHold,
+                None if interrupted_by.is_some() || is_ctrl_c(code) => Release::InterruptedMinHold,
                 None => Release::MinHold,
             };
             release(guard, kind, code, signals, reporter).await
