@@ -97,6 +97,7 @@ jobs:
       - name: Without servers, as in .cargo/mutants.toml
         run: if [ -s changed.diff ]; then cargo mutants --in-diff changed.diff || [ $? = 2 ]; fi
       - name: Those that were missed, with every test
+        env: { REDLATCH_SEEDS: full }
         run: |
           if [ -s changed.diff ]; then
               cargo mutants --no-config --iterate --in-diff changed.diff --features serde,metrics,cli \
