@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn sent_scripts_contain_no_comments() {
-        for script in [&ACQUIRE, &TOUCH, &RELEASE, &INSPECT, &CHECK_ACL] {
+        for script in [&ACQUIRE, &SHARED, &TOUCH, &RELEASE, &INSPECT, &LEAVE, &CHECK_ACL] {
             assert!(!script.text.contains("--"), "{}", script.text);
         }
     }
