@@ -2,14 +2,16 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
+use tokio::time::timeout;
 
 use crate::isolation::{BINARY, isolated_command};
-use crate::support::{Server, with_timeout};
+use crate::support::{MAX_WAIT, Server, with_timeout};
 
 /// Builds a `redlatch` command for `servers`, with a node timeout long enough for a loaded machine.
 pub(crate) fn redlatch(servers: &[Server], args: &[&str]) -> Command {
@@ -105,14 +107,19 @@ impl Running {
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?} is not JSON: {error}"))
     }
 
-    pub(crate) async fn finish(mut self) -> Finished {
+    pub(crate) async fn finish(self) -> Finished {
+        self.finish_within(MAX_WAIT).await
+    }
+
+    /// Like [`finish`](Self::finish), for a process that needs much CPU time.
+    pub(crate) async fn finish_within(mut self, limit: Duration) -> Finished {
         let mut out = String::new();
         let mut stdout = match self.out.take() {
             Some(lines) => lines.into_inner(),
             None => BufReader::new(self.child.stdout.take().expect("stdout is piped")),
         };
         // Read both pipes concurrently, so that the process cannot block on a full one.
-        let (read, rest) = with_timeout(async {
+        let (read, rest) = timeout(limit, async {
             tokio::join!(stdout.read_to_string(&mut out), async {
                 let mut rest = Vec::new();
                 while let Some(line) = self.err.next_line().await.expect("stderr is readable") {
@@ -121,7 +128,8 @@ impl Running {
                 rest
             })
         })
-        .await;
+        .await
+        .expect("the process ends in bounded time");
         read.expect("stdout is UTF-8");
         self.stderr_lines.extend(rest);
         let status = with_timeout(self.child.wait()).await.expect("the process exits");

@@ -4,8 +4,8 @@ use redlatch::OwnerToken;
 use serde_json::{Value, json};
 use tokio::{select, time::sleep};
 
-use crate::process::{Running, redlatch, run_on};
-use crate::support::{Server, eventually, millis, with_timeout};
+use crate::process::{Running, redlatch, redlatch_with_timeout, run_on};
+use crate::support::{Server, eventually, millis, secs, with_timeout};
 #[cfg(target_os = "linux")]
 use crate::terminal::Session;
 use crate::workdir::WorkDir;
@@ -223,7 +223,9 @@ async fn text_for_1000_readers_is_bounded_and_break_releases_all() {
         text.assert_code(0).assert_stdout("shared by 1000 readers").assert_stdout("and 980 more");
         assert_eq!(text.out.lines().count(), 22 + servers.len());
         assert_eq!(reader_names(&inspect_json(&servers).await).len(), 1_000);
-        let broken = run_on(&servers, &["break", "--yes", "k"]).await;
+        // Each of the releases rewrites the list of readers, which takes long on a busy machine.
+        let mut command = redlatch_with_timeout("60s", &servers, &["break", "--yes", "k"]);
+        let broken = Running::start(&mut command).finish_within(secs(240)).await;
         let line = "broke k, shared by 1000 readers: r999, r998, r997, r996, r995 and 995 more\n";
         assert_eq!(broken.assert_code(0).out, line);
         assert!(servers.iter().all(|server| server.get("k").is_none()));

@@ -146,6 +146,8 @@ impl TlsFixture {
 async fn rediss_url_for_plaintext_server_reports_missing_tls() {
     let server = Server::start();
     let url = format!("rediss://{}", server.name());
-    let args = ["--node-timeout", "5s", "--nodes", &url, "run", "k", "--", "echo", "ran"];
-    run(bare_command(&args)).await.assert_code(69).assert_stderr("does not speak TLS on this port");
+    let mut command = bare_command(&["--node-timeout", "5s", "--nodes", &url]);
+    // On a busy machine, the diagnosis may be too late for the first attempt.
+    command.args(["--outage-patience", "1h", "run", "k", "--", "echo", "ran"]);
+    run(command).await.assert_code(69).assert_stderr("does not speak TLS on this port");
 }
