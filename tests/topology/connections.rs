@@ -127,11 +127,12 @@ async fn acquire_tolerates_high_latency_to_cluster() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
+/// With rustls, only the feature `cli` selects a crypto provider.
+#[cfg(any(feature = "cli", all(feature = "tls-native-tls", not(feature = "tls-rustls"))))]
 #[tokio::test]
 async fn tls_url_for_plaintext_cluster_is_diagnosed() {
     let cluster = Cluster::with_masters(1);
-    let node = Node::open(cluster.url().replace("redis-", "rediss-"));
-    let Ok(node) = node else { return }; // The crate was built without TLS.
+    let node = Node::open(cluster.url().replace("redis-", "rediss-")).unwrap();
     let manager = LockManager::single(node).node_timeout(secs(2)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.to_string().contains("does not speak TLS on this port"), "{error}");
