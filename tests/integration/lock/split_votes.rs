@@ -35,9 +35,11 @@ const EXCLUSIVE_FORMS: [Form; 8] = [
 const KEY: &str = "k#0";
 
 /// The guards are empty if `run_once` finds the lock held.
-async fn request(manager: &LockManager, form: Form) -> Result<Vec<LockGuard>> {
+///
+/// The other keys of a set differ for each `host`. Otherwise two sets could each win a key, and both give up.
+async fn request(manager: &LockManager, form: Form, host: usize) -> Result<Vec<LockGuard>> {
     let (lock, permit) = (manager.lock(KEY), manager.semaphore("k", 1));
-    let set = manager.lock_all([KEY, "m", "n"]);
+    let set = manager.lock_all([KEY, &format!("m{host}"), &format!("n{host}")]);
     Ok(match form {
         Form::TryAcquire => vec![lock.try_acquire().await?],
         Form::ZeroWait => vec![lock.wait_timeout(Duration::ZERO).await?],
@@ -66,7 +68,8 @@ async fn count_winners(fixture: &Fixture, forms: &[Form]) -> usize {
         proxies.iter().for_each(Proxy::hold_requests);
         hosts.push((manager, proxies, near));
     }
-    let requests = hosts.iter().zip(forms).map(|((manager, ..), form)| request(manager, *form));
+    let requests =
+        hosts.iter().enumerate().map(|(host, (manager, ..))| request(manager, forms[host], host));
     let split = async {
         let near_servers = &fixture.servers()[..forms.len()];
         eventually("each request has one vote", async || {
@@ -113,7 +116,7 @@ async fn refusal_by_holder_with_bare_majority_is_not_retried() {
         reader.forget();
         assert!(holders.iter().all(|server| server.foreign_lock(KEY, "holder", secs(600))));
         holders.iter().for_each(Server::reset_calls);
-        assert!(request(&manager, form).await.map_or(true, |guards| guards.is_empty()));
+        assert!(request(&manager, form, 0).await.map_or(true, |guards| guards.is_empty()));
         manager.close().await;
         // A set also acquires and releases its two other keys.
         assert!(holders.iter().all(|server| server.script_calls() <= scripts), "{form:?}");
@@ -134,7 +137,7 @@ async fn holder_that_looks_like_split_costs_one_node_timeout_in_memory() {
             fail(&faults[0]);
             let manager = LockManager::quorum(nodes).node_timeout(secs(1)).build().unwrap();
             let started = tokio::time::Instant::now();
-            let error = request(&manager, form).await.unwrap_err();
+            let error = request(&manager, form, 0).await.unwrap_err();
             assert!(!error.is_contended(), "{form:?}: {error}");
             let extra = started.elapsed().saturating_sub(first_attempt);
             assert!(extra > secs(1) / 2 && extra <= secs(1), "{form:?}: {extra:?}");
