@@ -1,7 +1,7 @@
 //! Creating nodes from URLs, pools and memory, their names, and how they connect.
 
 use redlatch::deadpool_redis::redis::cmd;
-use redlatch::deadpool_redis::{Config, Connection, Pool, PoolConfig, Runtime};
+use redlatch::deadpool_redis::{Config, Connection, Hook, HookError, Pool, PoolConfig, Runtime};
 use redlatch::{Error, LockManager, LockManagerBuilder, Node};
 
 use crate::support::{
@@ -69,6 +69,25 @@ async fn manager_is_unaffected_by_other_pool_users(fixture: Fixture) {
     let extended = fixture.servers().iter().filter(|server| server.pttl("k") > Some(secs(700)));
     assert!(extended.count() > fixture.servers().len() / 2, "the lock is still in database 0");
     guard.release().await.unwrap();
+}
+
+/// Running the hooks would move the locks of a program whose hook selects a database.
+#[tokio::test]
+async fn manager_ignores_database_selected_by_hook_of_pool() {
+    let server = Server::start();
+    let select = Hook::async_fn(|connection, _| {
+        Box::pin(async {
+            cmd("SELECT").arg(5).exec_async(connection).await.map_err(HookError::Backend)
+        })
+    });
+    let builder = Config::from_url(server.url()).builder().unwrap();
+    let pool = builder.runtime(Runtime::Tokio1).post_create(select).build().unwrap();
+    let mut borrowed = with_timeout(pool.get()).await.unwrap();
+    let client: String = query(&mut borrowed, &["CLIENT", "INFO"]).await;
+    assert!(client.contains(" db=5 "), "{client}");
+    let manager = with_long_timeouts(LockManager::single(pool)).build().unwrap();
+    let guard = with_timeout(manager.lock("k").acquire()).await.unwrap();
+    assert_eq!(server.get("k").as_deref(), Some(guard.owner_token().as_str()));
 }
 
 async fn manager_works_with_drained_pool(fixture: Fixture) {
