@@ -37,7 +37,8 @@ const STALE_TTL_DIVISOR: u32 = 20;
 /// same as `acquire`.
 ///
 /// The options are those of a [`LockRequest`], except for [`shared`](LockRequest::shared), and apply to each key.
-/// [`wait_timeout`](Self::wait_timeout) limits the total time for taking all the locks.
+/// [`wait_timeout`](Self::wait_timeout) limits the total time for taking all the locks, but [`acquire`](Self::acquire) can
+/// exceed it by a round trip for each key.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -73,9 +74,11 @@ impl LockSetRequest {
     /// Takes all the locks. Waits while others hold some of them.
     ///
     /// The request first tries all keys at once, so it usually takes one round trip if they are all free. If a key is
-    /// held or has waiters, the request keeps only the keys that sort before it, and locks the others one after the
-    /// other in sorted order. Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks,
-    /// acquire those in the same order, or do not hold them while you wait for `lock_all`.
+    /// held or has waiters, the request keeps only the keys that sort before it, and locks the others one by one in sorted
+    /// order, in a round trip each. With a zero timeout or without retries, it locks all keys in that way.
+    ///
+    /// Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks, acquire those in the same
+    /// order, or do not hold them while you wait for `lock_all`.
     ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.
@@ -125,6 +128,8 @@ impl LockSetRequest {
 
     /// Tries all locks at once, and takes either all of them or none. Like [`LockRequest::try_acquire`], it does not
     /// wait for a holder, but retries if simultaneous requests split the votes or a connection closes.
+    ///
+    /// On a quorum, two simultaneous sets can each win a key that the other needs, and then both fail.
     ///
     /// # Cancel safety
     ///

@@ -236,6 +236,9 @@ macro_rules! setters {
     (@max_hold) => {
         /// Limits how long auto-renewal may keep the lock. Default: as long as the guard lives.
         ///
+        /// This does not turn renewal on. After a plain `acquire` without [`auto_renew`](Self::auto_renew), the lock still
+        /// ends after its TTL.
+        ///
         /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). The
         /// last renewal extends the lock only to the end of that time, and is reported as
         /// [`RenewalEvent::Stopped`](crate::RenewalEvent::Stopped). Unless you release the lock earlier, it is then

@@ -34,6 +34,9 @@ impl From<Client> for Node {
 impl From<Pool> for Node {
     /// When the lock manager is first used, it opens one extra connection with the pool's settings. That connection is
     /// not part of the pool, and does not count against the pool's size.
+    ///
+    /// The pool's hooks, such as `post_create`, are not run for it. The database and the credentials must therefore be in
+    /// the pool's URL or connection settings.
     fn from(pool: Pool) -> Self {
         Self::from_connector(Connector::Pool(pool))
     }

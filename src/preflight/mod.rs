@@ -197,7 +197,7 @@ pub enum Severity {
     Unchecked,
     /// A setting could be better.
     Advice,
-    /// Locks work, but are slower, tolerate fewer failures, or can have two holders in some circumstances.
+    /// Locks work, but are slower, tolerate fewer failures, fail for some keys, or can have two holders in some circumstances.
     Warning,
     /// Locks do not work, or a lock can have two holders.
     Critical,
