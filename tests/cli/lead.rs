@@ -225,9 +225,9 @@ async fn leader_watch_warns_once_for_each_outage() {
     server.command(&["ACL", "SETUSER", "watcher", "-@scripting"]);
     let warning = watch.wait_for_event("warning").await;
     assert!(warning["message"].as_str().unwrap().contains("leader of job"), "{warning}");
-    // The release notice needs no query. Without a leader, the queries are a second apart.
+    // Longer than the interval between two checks.
+    sleep(secs(7)).await;
     first.release().await.unwrap();
-    sleep(secs(3)).await;
     let _second = election.holder("second").campaign().await.unwrap();
     server.command(&["ACL", "SETUSER", "watcher", "+@scripting"]);
     while !watch.next_stdout_line().await.contains("second") {}

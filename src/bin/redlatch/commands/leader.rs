@@ -71,8 +71,8 @@ pub(super) async fn watch(
                 }
             }
         };
-        // A resignation can come from a notice alone, but a leader shows that a query has succeeded.
-        has_warned &= next.is_none();
+        // The next line can become outdated too, even before the next query.
+        has_warned = false;
         let next = LeaderReport::new(name, next);
         // Skip duplicates: the first item from `changes` is usually the leader that was printed above.
         if next != last_reported {
