@@ -212,7 +212,7 @@ impl LockManagerBuilder {
     /// [`close`](LockManager::close) the manager if its locks must be released. You still need a tokio runtime to await
     /// the futures of this crate. `on_renewal` callbacks run on the dedicated thread.
     ///
-    /// The thread uses real time, also in a test that pauses tokio's clock.
+    /// The thread uses real time. Do not pause tokio's clock in a test with this option, or locks appear to expire.
     ///
     /// ```
     /// # use std::time::Duration;

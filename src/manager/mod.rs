@@ -44,7 +44,7 @@ use crate::{
 /// # One node or several
 ///
 /// - [`single`](Self::single) uses one Redis server, one cluster, or one master that Sentinel watches. While that node
-///   is down, no lock can be acquired, and a failover to a replica can lose held locks.
+///   is down, no lock can be acquired, and a restart or a failover to a replica can lose held locks.
 /// - [`quorum`](Self::quorum) uses several independent servers, and works as long as more than half of them answer.
 /// - [`in_memory`](Self::in_memory) needs no server. It is for tests.
 ///

@@ -44,8 +44,8 @@ impl From<Pool> for Node {
 
 #[cfg(all(feature = "cluster", feature = "deadpool"))]
 impl From<deadpool_redis::cluster::Pool> for Node {
-    /// When the lock manager is first used, it opens one extra connection with the pool's settings. The whole cluster
-    /// is one node.
+    /// When the lock manager is first used, it opens one extra connection with the pool's settings, and without its
+    /// hooks. The whole cluster is one node.
     ///
     /// A key that has a `}` but no hash tag is rejected with [`Error::Config`](crate::Error::Config), because its
     /// fencing counter could not be stored in the same hash slot. A failover [can lose
@@ -68,8 +68,8 @@ impl From<deadpool_redis::cluster::Pool> for Node {
 #[cfg(all(feature = "sentinel", feature = "deadpool"))]
 impl From<deadpool_redis::sentinel::Pool> for Node {
     /// The lock manager opens one extra connection with the pool's settings when it is first used, and another after
-    /// each failover. It also opens short-lived connections to detect a planned failover. The master and its replicas
-    /// are one node.
+    /// each failover. It also opens short-lived connections to detect a planned failover. It does not run the pool's
+    /// hooks. The master and its replicas are one node.
     ///
     /// A failover [can lose locks](crate::guide::promises#what-a-failover-can-break). The node receives release notices
     /// only if you call [`with_notices`](Node::with_notices), whereas a node from [`Node::sentinel`] always receives

@@ -218,9 +218,9 @@ pub(crate) enum Task {
     /// critical: locks do not work, or a lock can have two holders. The exit code is 69 if too few servers respond,
     /// otherwise 78.
     ///
-    /// warning: locks work, but are slower, tolerate fewer failures, or can have two holders in some circumstances, as
-    /// on a server that evicts keys. The exit code is 0, although the library's Preflight::is_ok is false, as it is for
-    /// a critical finding.
+    /// warning: locks work, but are slower, tolerate fewer failures, fail for some keys, or can have two holders in some
+    /// circumstances, as on a server that evicts keys. The exit code is 0, although the library's Preflight::is_ok is
+    /// false, as it is for a critical finding.
     ///
     /// advice: a setting could be better. The exit code is 0.
     ///
