@@ -97,7 +97,7 @@ async fn break_reports_free_lock_if_different_marks_cannot_be_deleted() {
     let servers = Server::start_many(3);
     for server in servers[..2].chunks(1) {
         run_on(server, &["run", "--once", "1h", "k", "true"]).await.assert_code(0);
-        server[0].command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+        server[0].command(&["ACL", "SETUSER", "default", "-del"]);
     }
     let ended = run_on(&servers, &["break", "--yes", "--json", "k"]).await;
     assert_eq!(ended.assert_code(1).json()[0]["outcome"], "not-held");

@@ -380,7 +380,7 @@ async fn forget_marks_is_unavailable_if_mark_may_remain_on_majority() {
         let is_marked = |server: &Server| server.pttl("k") > Some(KEEP / 2);
         eventually("every server has the mark", async || servers.iter().all(is_marked)).await;
         for server in &servers[..refusing] {
-            server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+            server.command(&["ACL", "SETUSER", "default", "-del"]);
         }
         servers[3 - down..].iter().for_each(Server::kill);
         let result = with_timeout(manager.forget_marks("k")).await;
