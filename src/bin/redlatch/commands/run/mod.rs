@@ -127,25 +127,17 @@ async fn run_under_lock(
         }
         Err(error) => {
             let message = job.spawn_error_message(&error) + &usage_tip(run);
-            reporter.emit(&Event::failed(message, exit::from_spawn_error(&error)));
+            let code = exit::from_spawn_error(&error);
+            reporter.emit(&Event::failed(message, code));
             let guard = if run.min_hold.is_some() {
                 without_min_hold(guard, manager).await
             } else {
                 Ok(guard)
             };
             match guard {
-                Ok(guard) => {
-                    release(
-                        guard,
-                        Release::Plain,
-                        exit::from_spawn_error(&error),
-                        signals,
-                        reporter,
-                    )
-                    .await
-                }
+                Ok(guard) => release(guard, Release::Plain, code, signals, reporter).await,
                 // The guard is gone, so the lock cannot be released. It expires after its TTL.
-                Err(_) => exit::from_spawn_error(&error),
+                Err(_) => code,
             }
         }
     }
