@@ -324,7 +324,8 @@ fn describe(error: &RedisError) -> String {
              cluster pool; if you already do, retry when the failover or resharding has ended",
             error.detail().unwrap_or_default()
         ),
-        // `Failure::from` has removed the description along with the arguments.
+        // Only the detail is printed, because `Failure::from` removes the description along with the arguments. A transient
+        // error with this text, such as a credentials provider's, keeps its description.
         _ if is_unknown_command(error) && is_permanent(error) => {
             let message = error.detail().map_or_else(|| error.to_string(), str::to_owned);
             let lowercase = message.to_ascii_lowercase().replace('`', "'");

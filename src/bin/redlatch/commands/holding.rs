@@ -90,8 +90,8 @@ pub(super) async fn release(
 ) -> u8 {
     let key = guard.key().to_owned();
     let was_valid = guard.is_valid();
-    // From then on, `NotHeld` does not show that the lock was lost while the command ran. It may have expired during the release,
-    // or a server may have restarted during the retries.
+    // A `NotHeld` after this instant does not show that the lock was lost while the command ran. The lock may have expired
+    // during the release, or a server may have restarted during the retries.
     let inconclusive_from = match kind {
         Release::Done(_) => guard.valid_until(),
         _ => guard.valid_until().min(Instant::now() + MIN_RELEASE_TIMEOUT),
