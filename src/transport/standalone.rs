@@ -5,8 +5,8 @@ use std::{io, time::Duration};
 
 use futures_util::future::select_ok;
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ProtocolVersion,
-    RedisConnectionInfo, RedisResult,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, ProtocolVersion,
+    RedisConnectionInfo, RedisError, RedisResult,
     aio::{AsyncPushSender, MultiplexedConnection},
     io::tcp::{
         TcpSettings,
@@ -71,14 +71,27 @@ async fn open(
     auth: &AuthConfig,
     credentials_adapter: Option<StreamingAdapter>,
 ) -> RedisResult<RawConnection> {
-    let info = client.get_connection_info();
-    if credentials_adapter.is_none()
-        && let Some(connected) = connect_native(info, auth).await
-    {
-        return connected.map(RawConnection::Native);
-    }
+    let native = match credentials_adapter {
+        Some(_) => NativeConnect::UseRedisRs,
+        None => connect_native(client.get_connection_info(), auth).await,
+    };
+    let handshake_error = match native {
+        NativeConnect::Finished(connected) => return connected.map(RawConnection::Native),
+        NativeConnect::HandshakeCutOff(error) => Some(error),
+        NativeConnect::UseRedisRs => None,
+    };
     let config = build_config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
-    connect_redis_rs(client, &config).await.map(RawConnection::from_server)
+    match (connect_redis_rs(client, &config).await, handshake_error) {
+        // The first error is transient. That of redis-rs may be permanent only because of its trust store.
+        (Err(error), Some(first_error)) if !is_error_reply(&error) => Err(first_error.into()),
+        (connected, _) => connected.map(RawConnection::from_server),
+    }
+}
+
+/// Whether a server has rejected the login or the database. redis-rs drops the code of some such replies.
+fn is_error_reply(error: &RedisError) -> bool {
+    error.code().is_some()
+        || matches!(error.kind(), ErrorKind::AuthenticationFailed | ErrorKind::RESP3NotSupported)
 }
 
 /// Opens a connection through redis-rs.
@@ -145,11 +158,19 @@ pub(super) fn build_config(credentials_adapter: Option<StreamingAdapter>) -> Asy
     }
 }
 
-/// Opens a native connection over TCP, TLS or a Unix socket. On `None` the caller must fall back to redis-rs.
-async fn connect_native(
-    info: &ConnectionInfo,
-    auth: &AuthConfig,
-) -> Option<RedisResult<NativeStream>> {
+/// The outcome of [`connect_native`].
+enum NativeConnect {
+    /// A connection, or an error that redis-rs would not avoid.
+    Finished(RedisResult<NativeStream>),
+    /// The fastest address closed the connection during the TLS handshake. redis-rs may still succeed, because it tries the
+    /// handshake on all addresses of the host.
+    HandshakeCutOff(io::Error),
+    /// Only redis-rs supports the configuration, or reports why TLS has failed.
+    UseRedisRs,
+}
+
+/// Opens a native connection over TCP, TLS or a Unix socket.
+async fn connect_native(info: &ConnectionInfo, auth: &AuthConfig) -> NativeConnect {
     let settings = info.redis_settings();
     let connected = match info.addr() {
         ConnectionAddr::Tcp(host, port) => {
@@ -166,12 +187,21 @@ async fn connect_native(
             Ok(stream) => handshake(settings, stream.into_split(), None).await,
             Err(error) => Err(error.into()),
         },
-        _ => match auth.connect_tls(info).await? {
-            Ok((stream, set_reset)) => handshake(settings, split(stream), set_reset).await,
-            Err(error) => Err(error.into()),
+        _ => match auth.connect_tls(info).await {
+            Some(Ok((stream, set_reset))) => handshake(settings, split(stream), set_reset).await,
+            Some(Err(error)) if is_closed_by_peer(&error) => {
+                return NativeConnect::HandshakeCutOff(error);
+            }
+            Some(Err(error)) => Err(error.into()),
+            None => return NativeConnect::UseRedisRs,
         },
     };
-    Some(connected)
+    NativeConnect::Finished(connected)
+}
+
+fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
 }
 
 /// Connects to all addresses of the host concurrently, and keeps the first connection that succeeds.

@@ -29,8 +29,8 @@ struct SystemTrust {
 /// Opens a TLS stream and verifies the server's certificate for `host`. Returns `None` if TLS itself fails; the caller then
 /// retries through redis-rs, which reports the cause.
 ///
-/// TCP errors are returned, also those during the handshake. redis-rs would read the trust store first, and a failure of
-/// that would replace the transient error with a permanent one.
+/// TCP errors are returned, also those during the handshake, so that the caller can report them as transient. redis-rs
+/// reads the trust store first, and a failure of that is permanent.
 pub(super) async fn connect(
     host: &str,
     port: u16,

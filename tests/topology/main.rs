@@ -43,4 +43,6 @@ mod standalone;
 #[cfg(feature = "cli")]
 mod tls;
 #[cfg(feature = "cli")]
+mod tls_handshake;
+#[cfg(feature = "cli")]
 mod trust_store;
