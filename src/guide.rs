@@ -19,6 +19,7 @@ macro_rules! link_definitions {
             "[changelog]: crate::guide::changelog\n",
             "[CI steps]: crate::guide::recipes#a-lock-across-ci-steps\n",
             "[claims]: crate::guide::architecture#claims\n",
+            "[cluster]: crate::guide::configuration#cluster\n",
             "[command]: crate::guide::cli\n",
             "[compatibility]: crate::guide::compatibility\n",
             "[conditions]: crate::guide::proofs#conditions-of-promises-10-to-13\n",

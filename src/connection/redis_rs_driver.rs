@@ -28,7 +28,7 @@ use super::{
 use crate::{
     protocol::error::Failure,
     rt::{clock, lock},
-    transport::redis_rs::{Activity, RedisRsConnection},
+    transport::{activity::Activity, redis_rs::RedisRsConnection},
     types::SmallList,
 };
 
@@ -160,7 +160,6 @@ impl RedisRsDriver {
                 return Ok(if pipeline.is_done() { Poll::Ready(()) } else { Poll::Pending });
             }
             drop(pipeline);
-            self.activity.used.notify_one();
             for mut call in new_calls {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => self.calls.push(call),
@@ -199,6 +198,11 @@ impl RedisRsDriver {
                     (query.cmds.clone(), query.server.clone(), query.key_with_turn.clone())
                 }
             };
+            if self.transport.is_cluster()
+                && let Some(key) = request.key()
+            {
+                self.activity.record_use(key.clone());
+            }
             let mut transport = self.transport.clone();
             // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the
             // command is enqueued, and a later command could overtake it.

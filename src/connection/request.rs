@@ -53,6 +53,8 @@ pub(super) struct Query {
     pub(super) sent_at: LeaseInstant,
     /// The ID that the reply must echo, if the query calls a lock script.
     pub(super) request_id: Option<RequestId>,
+    /// The lock's key, if the query calls a lock script.
+    key: Option<Arc<Key>>,
     /// The lock's key, if the query calls a script that declares the turn key.
     pub(super) key_with_turn: Option<Arc<Key>>,
     /// Whether the reply counts towards a majority, as the reply to a release does. If so, a server that is excluded
@@ -81,6 +83,7 @@ impl Query {
                 server,
                 sent_at,
                 request_id: None,
+                key: None,
                 key_with_turn: None,
                 counts_towards_quorum: false,
                 reply_tx: Some(reply_tx),
@@ -93,9 +96,10 @@ impl Query {
     pub(super) fn for_script(encoded: &EncodedCommand<'_>) -> (Self, oneshot::Receiver<Replies>) {
         let (query, replies) = Self::new(SmallVec::from_elem(encoded.to_cmd(), 1), None);
         let request_id = Some(encoded.request_id);
+        let key = Some(encoded.identity.key.clone());
         let key_with_turn = encoded.key_with_turn();
         let counts_towards_quorum = encoded.command.is_release();
-        (Self { request_id, key_with_turn, counts_towards_quorum, ..query }, replies)
+        (Self { request_id, key, key_with_turn, counts_towards_quorum, ..query }, replies)
     }
 }
 
@@ -143,6 +147,14 @@ impl OutgoingRequest {
         match self {
             Self::Command(claim_cmd) => claim_cmd.round_command.sent_at,
             Self::Query(query) => query.sent_at,
+        }
+    }
+
+    /// The lock's key, if the request is a lock command.
+    pub(super) fn key(&self) -> Option<&Arc<Key>> {
+        match self {
+            Self::Command(claim_cmd) => Some(&claim_cmd.claim.identity.key),
+            Self::Query(query) => query.key.as_ref(),
         }
     }
 

@@ -412,6 +412,9 @@ impl LockManager {
     /// status also has the number of [waiters](LockStatus::waiting). A key counts as a lock if it has a fencing counter
     /// or its value has the format of a generated owner token, so locks of other libraries may be missing.
     ///
+    /// On a cluster, it skips a master that cannot be connected to. That shard's locks can be missing even after its
+    /// failover, if this manager uses no key there. A new manager lists them.
+    ///
     /// # Cancel safety
     ///
     /// This method is cancel safe: it only reads.
@@ -438,6 +441,8 @@ impl LockManager {
     }
 
     /// Pings all nodes concurrently. Returns one entry per node, in the order in which the nodes were configured.
+    ///
+    /// On a cluster, it skips a master that cannot be connected to, so success does not show that every shard is available.
     ///
     /// # Cancel safety
     ///

@@ -4,6 +4,7 @@
 //! A *node* is one such deployment, and the *node timeout* limits each request to it. A *command connection* carries
 //! lock commands. A separate pub/sub connection receives notices.
 
+pub(crate) mod activity;
 pub(crate) mod auth;
 #[cfg(feature = "tls-rustls")]
 mod certificate_files;

@@ -16,8 +16,8 @@
 //!   unless it refreshes its slots, and the kernel may still deliver the command. So the crate keeps the connection open
 //!   (`Retention` in `connection/pipeline.rs`).
 //! - A cluster client does not refresh its slots after `CLUSTERDOWN`. The crate replaces the connection.
-//! - Nor does it refresh them after a timeout, or while it is idle. The crate queries the masters while the connection is in
-//!   use. It replaces the connection if a request is overdue, and a shard whose master has ever changed does not reply on it
+//! - Nor does it refresh them after a timeout, or while it is idle. The crate queries the masters while it sends lock
+//!   commands. It replaces the connection if a request is overdue, and a shard whose master has ever changed does not reply on it
 //!   (`cluster_masters.rs`).
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
@@ -36,9 +36,8 @@ use redis::{
     cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr},
 };
 use smallvec::smallvec;
-use tokio::sync::Notify;
 
-use super::handshake::NativeStream;
+use super::{activity::Activity, handshake::NativeStream};
 #[cfg(test)]
 use crate::simulation::IDLE_CHECK_AFTER;
 use crate::types::SmallList;
@@ -69,15 +68,6 @@ pub(crate) enum RedisRsConnection {
     Simulated(crate::simulation::SimConnection),
     #[cfg(test)]
     SimulatedCluster(crate::simulation::SimClusterConnection),
-}
-
-/// The driver's notifications to [`RedisRsConnection::missed_failover`].
-#[derive(Default)]
-pub(crate) struct Activity {
-    /// Notified when a request is passed to redis-rs.
-    pub(crate) used: Notify,
-    /// Notified while a request that has timed out is unanswered. The timer wakes the driver once per node timeout then.
-    pub(crate) overdue: Notify,
 }
 
 /// The reply to each command, or the connection error that prevented all replies.
@@ -121,13 +111,7 @@ impl RawConnection {
     }
 
     pub(crate) const fn is_cluster(&self) -> bool {
-        match self {
-            #[cfg(feature = "cluster")]
-            Self::RedisRs(RedisRsConnection::Cluster(_)) => true,
-            #[cfg(test)]
-            Self::RedisRs(RedisRsConnection::SimulatedCluster(_)) => true,
-            _ => false,
-        }
+        matches!(self, Self::RedisRs(connection) if connection.is_cluster())
     }
 
     /// The idle time after which a `PING` must confirm that the connection is alive. `None` for a cluster connection:
@@ -138,6 +122,16 @@ impl RawConnection {
 }
 
 impl RedisRsConnection {
+    pub(crate) const fn is_cluster(&self) -> bool {
+        match self {
+            #[cfg(feature = "cluster")]
+            Self::Cluster(_) => true,
+            #[cfg(test)]
+            Self::SimulatedCluster(_) => true,
+            _ => false,
+        }
+    }
+
     /// Sends commands, in one write unless this is a cluster connection. They enter the redis-rs queue when the future
     /// is first polled, so the order of first polls determines the order on the wire.
     pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> BatchReplies {

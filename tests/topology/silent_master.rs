@@ -8,7 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster_fixture::{Cluster, replication_info};
 use crate::support::{
-    Events, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs, with_timeout,
+    Events, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs,
+    wait_until_all_reply, with_timeout,
 };
 
 const NODE_TIMEOUT: Duration = secs(1);
@@ -179,6 +180,71 @@ async fn idle_manager_stops_querying_masters() {
     // The query at the connect may arrive late, and one more follows the last command.
     let queries = total_cluster_commands(&cluster);
     assert!(queries <= 2, "{queries} queries");
+}
+
+#[tokio::test]
+async fn routine_query_goes_only_to_master_of_latest_key_beside_pings() {
+    let cluster = Cluster::with_masters(3);
+    let manager = cluster.manager();
+    assert_only_master_is_queried(&cluster, &manager, KEY, async || {
+        manager.lock(KEY).try_acquire().await.unwrap().release().await.unwrap();
+    })
+    .await;
+    assert_only_master_is_queried(&cluster, &manager, OTHER_KEY, async || {
+        manager.inspect(OTHER_KEY).await.unwrap();
+    })
+    .await;
+    assert_only_master_is_queried(&cluster, &manager, KEY, async || {
+        manager.election(KEY).leader().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn ping_triggers_no_routine_query() {
+    let cluster = Cluster::with_masters(3);
+    let manager = cluster.manager();
+    with_timeout(manager.inspect(KEY)).await.unwrap();
+    finish_queries(&cluster, &manager).await;
+    for _ in 0..10 {
+        skip_to_next_query(&manager).await;
+    }
+    assert_eq!(total_cluster_commands(&cluster), 0);
+}
+
+/// Waits for the queries that earlier commands have triggered, and resets the servers' statistics.
+async fn finish_queries(cluster: &Cluster, manager: &LockManager) {
+    skip_to_next_query(manager).await;
+    // The last query can be sent just after a `PING`, and is then still in flight.
+    wait_until_all_reply(manager).await;
+    cluster.servers.iter().for_each(Server::reset_calls);
+}
+
+/// Advances the clock until a routine query is allowed. A `PING` to all masters before and after that waits for the
+/// queries that are in flight.
+async fn skip_to_next_query(manager: &LockManager) {
+    wait_until_all_reply(manager).await;
+    advance_clock(MAX_WAIT).await;
+    wait_until_all_reply(manager).await;
+}
+
+/// Repeats `use_key` until it has triggered ten queries, and checks that they all went to the master of `key`.
+async fn assert_only_master_is_queried(
+    cluster: &Cluster,
+    manager: &LockManager,
+    key: &str,
+    use_key: impl AsyncFn(),
+) {
+    finish_queries(cluster, manager).await;
+    for queries in 1..=10 {
+        with_timeout(use_key()).await;
+        skip_to_next_query(manager).await;
+        eventually("the masters are read", async || total_cluster_commands(cluster) >= queries)
+            .await;
+    }
+    let master = cluster.master_for(key);
+    let others = cluster.servers.iter().filter(|server| server.port() != master.port());
+    assert_eq!(others.map(cluster_commands).sum::<u64>(), 0, "queries beside the master of {key}");
 }
 
 async fn hold_renewed_lock(node: Node) -> (LockManager, LockGuard, Events) {
