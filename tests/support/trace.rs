@@ -35,6 +35,8 @@ pub(crate) struct Record {
     pub(crate) name: String,
     pub(crate) level: String,
     pub(crate) fields: BTreeMap<String, String>,
+    /// Whether this is a span that has been entered.
+    pub(crate) was_entered: bool,
 }
 
 impl Trace {
@@ -70,6 +72,16 @@ impl Trace {
 
 struct Capture(Arc<Mutex<Vec<Record>>>);
 
+impl Capture {
+    fn update_span(&self, id: &Id, update: impl FnOnce(&mut Record)) {
+        let mut records = lock(&self.0);
+        let is_this_span = |record: &&mut Record| record.id == Some(id.into_u64());
+        if let Some(span) = records.iter_mut().rev().find(is_this_span) {
+            update(span);
+        }
+    }
+}
+
 impl<S: Subscriber> Layer<S> for Capture {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, _: Context<'_, S>) {
         let mut fields = Fields::default();
@@ -80,17 +92,18 @@ impl<S: Subscriber> Layer<S> for Capture {
             name: metadata.name().to_owned(),
             level: metadata.level().to_string(),
             fields: fields.0,
+            was_entered: false,
         });
     }
 
     fn on_record(&self, id: &Id, values: &Values<'_>, _: Context<'_, S>) {
         let mut fields = Fields::default();
         values.record(&mut fields);
-        let mut records = lock(&self.0);
-        let is_this_span = |record: &&mut Record| record.id == Some(id.into_u64());
-        if let Some(span) = records.iter_mut().rev().find(is_this_span) {
-            span.fields.append(&mut fields.0);
-        }
+        self.update_span(id, |span| span.fields.append(&mut fields.0));
+    }
+
+    fn on_enter(&self, id: &Id, _: Context<'_, S>) {
+        self.update_span(id, |span| span.was_entered = true);
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -101,6 +114,7 @@ impl<S: Subscriber> Layer<S> for Capture {
             name: event.metadata().target().to_owned(),
             level: event.metadata().level().to_string(),
             fields: fields.0,
+            was_entered: false,
         });
     }
 }

@@ -62,6 +62,18 @@ async fn hold_span_has_key_and_fencing_token(fixture: Fixture) {
     assert_fields(&trace, "hold", &[("key", "orders:42"), ("fencing_token", &token)]);
 }
 
+/// tracing-opentelemetry limits the events of a span only once it has been entered.
+#[tokio::test]
+async fn hold_span_of_new_guard_has_been_entered_and_left_in_memory() {
+    let (trace, manager) = (Trace::start(), LockManager::in_memory());
+    let _plain = manager.lock("plain").await.unwrap();
+    let _leader = manager.election("leader").campaign().await.unwrap();
+    let _set = manager.lock_all(["a", "b"]).await.unwrap();
+    let entered: Vec<_> = trace.spans_named("hold").iter().map(|span| span.was_entered).collect();
+    assert_eq!(entered, [true; 4]);
+    assert!(tracing::Span::current().is_none());
+}
+
 async fn release_span_has_key_and_fencing_token(fixture: Fixture) {
     let trace = Trace::start();
     let guard = fixture.manager().lock("orders:42").await.unwrap();
