@@ -31,7 +31,8 @@ use crate::{
 /// The delays before the passes. The first leaves time for a rival to undo its attempt, and for a short hold to end.
 const BACKOFF: Backoff = Backoff::from_millis(20, 160);
 /// One pass is not always enough: the attempts of waiters occupy a free node now and then, and a node's counter may
-/// count only after a later round (see `ClaimState::accepts_counter`).
+/// count only after a later round (see `ClaimState::accepts_counter`). The limit bounds the cost of each renewal while a
+/// node keeps losing the key.
 const MAX_PASSES: u32 = 8;
 /// Maximum number of tasks for each [`HealQueue`], so that healing does not crowd out acquires.
 const MAX_TASKS: usize = 256;

@@ -74,15 +74,12 @@ async fn expired_or_withdrawn_lock_is_not_healed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_key_is_healed_limited_number_of_times() {
+async fn missing_key_is_healed_every_time() {
     let claim = held(NO_ID);
-    let mut heals = 0;
-    while heals_after_round(&claim, &[0, 1]) {
+    for loss in 1..=100 {
+        assert!(heals_after_round(&claim, &[0, 1]), "loss {loss}");
         assert!(responds(&claim, 2, HEAL, Response::Granted { token: 7 }));
-        heals += 1;
-        assert!(heals < 100, "healing never stops");
     }
-    assert!(heals > 1 && !claim.update(ClaimState::needs_healing));
 }
 
 #[tokio::test(start_paused = true)]

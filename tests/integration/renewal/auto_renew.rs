@@ -433,30 +433,3 @@ async fn start_ticker(manager: &LockManager) -> (redlatch::LockGuard, Events) {
     let guard = request.auto_renew_every(millis(20)).await.unwrap();
     (guard, ticks)
 }
-
-/// Healing gives up on a node that keeps losing the key, or on which an operator keeps deleting it.
-#[tokio::test]
-async fn renewal_restores_key_limited_number_of_times() {
-    let (fixture, events) = (Fixture::with_servers(3), Events::default());
-    let manager = fixture.manager();
-    let request = manager.lock("k").ttl(secs(600)).on_renewal(events.callback());
-    let guard = request.auto_renew_every(millis(10)).await.unwrap();
-    fixture.wait_for_all_votes(&manager, "k").await;
-    let flaky_server = &fixture.servers()[0];
-    let mut restores = 0;
-    loop {
-        flaky_server.command(&["DEL", "k"]);
-        let mut is_restored = false;
-        for _ in 0..20 {
-            events.wait_for_renewals(1).await;
-            is_restored |= flaky_server.get("k").is_some();
-        }
-        if !is_restored {
-            break;
-        }
-        restores += 1;
-        assert!(restores < 100, "the key is restored without limit");
-    }
-    assert!(restores >= 1, "the key is restored at least once");
-    assert!(guard.is_valid(), "a majority still has the key");
-}

@@ -3,7 +3,9 @@
 use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
 use tokio::{runtime::Builder, time::sleep};
 
-use crate::support::{Fixture, LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, secs};
+use crate::support::{
+    Events, Fixture, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs,
+};
 
 type Kind = fn(LockRequest) -> LockRequest;
 
@@ -185,6 +187,60 @@ async fn extended_lock_survives_restart_of_each_node_in_turn_in_memory() {
         }
         guard.release().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewed_lock_survives_forty_outages_of_each_node_in_memory() {
+    for kind in ALL_KINDS {
+        let nodes = Nodes::new(3);
+        let guard = kind(nodes.request()).auto_renew().await.unwrap();
+        for outage in 1..=40 {
+            for (node, faults) in nodes.faults.iter().enumerate() {
+                faults.down();
+                // Longer than the TTL, so the node returns without the key.
+                sleep(secs(40)).await;
+                faults.up();
+                sleep(secs(20)).await;
+                assert!(
+                    guard.is_valid() && nodes.has_key(node).await,
+                    "outage {outage} of node {node}"
+                );
+            }
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+/// With a chosen owner and a counter that keeps moving, no heal counts as a vote, so healing makes all of its passes.
+#[tokio::test]
+async fn scripts_per_renewal_are_bounded_while_node_keeps_losing_key() {
+    const MAX_PASSES: u64 = 8;
+    let (fixture, events) = (Fixture::with_servers(3), Events::default());
+    let (manager, servers) = (fixture.manager(), fixture.servers());
+    let request = CHOSEN_OWNER(manager.lock("k")).ttl(LONG_TTL).on_renewal(events.callback());
+    // The interval has room for many more passes than are allowed.
+    let guard = request.auto_renew_every(secs(3)).await.unwrap();
+    fixture.wait_for_all_votes(&manager, "k").await;
+    servers.iter().for_each(Server::reset_calls);
+    let (mut counter, mut losses) = (guard.fencing_token().get(), 0);
+    eventually("the node has lost the key during three renewals", async || {
+        counter += 1;
+        servers[0].command(&["SET", "{k}:fence", &counter.to_string()]);
+        losses += servers[0].query::<u64>(&["DEL", "k"]);
+        events.renewals() >= 3 && losses >= 3
+    })
+    .await;
+    // One more renewal may be in flight.
+    let renewals = events.renewals() as u64 + 1;
+    // Each pass extends on all nodes, and heals the first.
+    for (server, per_pass) in servers.iter().zip([2, 1, 1]) {
+        let scripts = server.script_calls();
+        assert!(
+            scripts <= renewals * (1 + MAX_PASSES * per_pass),
+            "{scripts} for {renewals} renewals"
+        );
+    }
+    assert!(guard.is_valid());
 }
 
 #[tokio::test(start_paused = true)]

@@ -81,7 +81,6 @@ async fn restarted_node_is_not_healed_during_quarantine() {
     assert!(guard.is_valid());
 }
 
-/// Heals that the quarantine blocks do not count towards the limit of heals per lock and node (`MAX_HEALS`).
 #[tokio::test]
 async fn restarted_node_is_healed_after_quarantine_ends() {
     let (fixture, events) = (Fixture::with_servers(3), Events::default());
@@ -92,7 +91,6 @@ async fn restarted_node_is_healed_after_quarantine_ends() {
     let _guard = with_timeout(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
     fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].restart();
-    // More renewals than `MAX_HEALS`.
     events.wait_for_renewals(20).await;
     eventually("the key is restored", async || fixture.servers()[0].get("k").is_some()).await;
 }
