@@ -46,3 +46,4 @@ mod tls;
 mod tls_handshake;
 #[cfg(feature = "cli")]
 mod trust_store;
+mod trust_store_fixture;
