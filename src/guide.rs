@@ -87,6 +87,7 @@ macro_rules! link_definitions {
             "[the lock]: crate::guide::stored_format#the-lock\n",
             "[the turn]: crate::guide::stored_format#the-turn\n",
             "[timeouts]: crate::guide::configuration#timeouts\n",
+            "[tls]: crate::guide::configuration#tls\n",
             "[tracing]: crate::guide::operations#tracing\n",
             "[troubleshooting]: crate::guide::troubleshooting\n",
             "[turn key]: crate::guide::compatibility#servers-that-reject-the-turn-key\n",

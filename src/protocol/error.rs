@@ -7,7 +7,7 @@ use std::{borrow::Cow, io, sync::Arc, time::Duration};
 
 use redis::{ErrorKind, RedisError};
 
-use super::tls_error::{describe_tls_error, is_out_of_descriptors};
+use super::tls_error::{UNKNOWN_ISSUER_HINT, describe_tls_error, is_out_of_descriptors};
 
 /// In an "unknown command" error, the server repeats the command's arguments after this text.
 const ECHOED_ARGS_MARKER: &str = ", with args beginning with";
@@ -57,6 +57,8 @@ const REJECTED_PASSWORD_MESSAGES: [&str; 4] = [
 /// Lowercase parts of the messages for a certificate that the client or the server rejected, which is permanent too.
 /// All TLS alerts for this contain the word "certificate", except for the "unknown CA" alert, which has two spellings.
 const CERTIFICATE_MESSAGES: [&str; 3] = ["certificate", "unknownca", "unknown ca"];
+/// The lowercase message of rustls for an untrusted CA. For a cluster, redis-rs passes on only this text.
+const UNKNOWN_ISSUER: &str = "invalid peer certificate: unknownissuer";
 /// Lowercase parts of the messages with which proxies and managed services reject keys in different hash slots. Most
 /// use the generic code `ERR` instead of `CROSSSLOT`.
 const CROSS_SLOT_MESSAGES: [&str; 4] = ["crossslot", "cross-slot", "same slot", "to same node"];
@@ -332,6 +334,7 @@ fn describe(error: &RedisError) -> String {
             let may_be_sentinel = SENTINEL_MESSAGES.iter().any(|text| lowercase.contains(text));
             message + if may_be_sentinel { SENTINEL_HINT } else { "" }
         }
+        _ if message_contains(error, &[UNKNOWN_ISSUER]) => format!("{error}{UNKNOWN_ISSUER_HINT}"),
         _ => error.to_string(),
     }
 }

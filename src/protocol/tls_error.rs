@@ -10,6 +10,17 @@ pub(crate) use self::with_rustls::describe_tls_error;
 /// How `io::Error` prints `ENFILE` and `EMFILE`. For a cluster, redis-rs passes on only the text of an error.
 const OUT_OF_DESCRIPTORS: [&str; 2] = ["(os error 23)", "(os error 24)"];
 
+/// Follows the message for an unknown issuer. With both of its TLS backends, redis-rs uses rustls with an empty trust store.
+pub(super) const UNKNOWN_ISSUER_HINT: &str = if cfg!(all(
+    feature = "tls-rustls",
+    feature = "tls-native-tls"
+)) {
+    "; the cause may be that the features `tls-rustls` and `tls-native-tls` are both enabled, which makes redis-rs ignore \
+     the system's trust store: enable only one"
+} else {
+    ""
+};
+
 /// Whether the system or the process had no file descriptor left. redis-rs then fails to read the trust store, which is
 /// transient and no certificate problem.
 pub(super) fn is_out_of_descriptors(error: &RedisError) -> bool {
@@ -30,7 +41,7 @@ mod with_rustls {
     use redis::ErrorKind;
     use rustls::{AlertDescription, CertificateError, Error, pki_types::InvalidDnsNameError};
 
-    use super::{Cow, RedisError, is_out_of_descriptors};
+    use super::{Cow, RedisError, UNKNOWN_ISSUER_HINT, is_out_of_descriptors};
 
     /// Describes a certificate problem. Returns `None` for any other error.
     pub(crate) fn describe_tls_error(error: &RedisError) -> Option<Cow<'static, str>> {
@@ -58,7 +69,10 @@ mod with_rustls {
     fn describe_cert_error(cert_error: &CertificateError) -> Cow<'static, str> {
         use CertificateError as CertError;
         Cow::Borrowed(match cert_error {
-            CertError::UnknownIssuer => "the server's certificate is signed by an untrusted CA",
+            CertError::UnknownIssuer => {
+                let cause = "the server's certificate is signed by an untrusted CA";
+                return format!("{cause}{UNKNOWN_ISSUER_HINT}").into();
+            }
             CertError::Expired | CertError::ExpiredContext { .. } => {
                 "the server's certificate has expired"
             }
@@ -159,6 +173,12 @@ mod tests {
         }
         let message = describe(Error::AlertReceived(AlertDescription::CertificateRequired));
         assert!(message.unwrap().contains("requires a client certificate"));
+    }
+
+    #[test]
+    fn unknown_issuer_names_tls_features_only_if_both_are_enabled() {
+        let message = describe(Error::InvalidCertificate(CertificateError::UnknownIssuer)).unwrap();
+        assert_eq!(message.contains("both enabled"), cfg!(feature = "tls-native-tls"), "{message}");
     }
 
     #[test]

@@ -4,23 +4,21 @@ use std::io;
 #[cfg(feature = "tls-rustls")]
 use std::sync::Arc;
 
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
-use redis::ConnectionAddr;
 #[cfg(feature = "tls-rustls")]
-use redis::{Client, ConnectionInfo, ErrorKind, RedisError, TlsCertificates};
+use redis::{Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisError, TlsCertificates};
 use redis::{RedisConnectionInfo, RedisResult};
 #[cfg(feature = "tls-rustls")]
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-#[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
+#[cfg(not(feature = "tls-rustls"))]
 use tokio::io::DuplexStream;
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+#[cfg(feature = "tls-rustls")]
 use tokio::net::TcpStream;
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+#[cfg(feature = "tls-rustls")]
 use tokio_rustls::client::TlsStream;
 
 #[cfg(feature = "tls-rustls")]
 use super::certificate_files::CertificateFiles;
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+#[cfg(feature = "tls-rustls")]
 use super::tls;
 use super::{
     SetResetOnClose,
@@ -83,7 +81,7 @@ impl AuthConfig {
 
     /// Opens a TLS stream with rustls. Returns `None` if the configuration is not supported here or TLS itself fails.
     /// The caller then falls back to redis-rs, which either succeeds or reports the cause.
-    #[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+    #[cfg(feature = "tls-rustls")]
     pub(super) async fn connect_tls(
         &self,
         info: &ConnectionInfo,
@@ -103,7 +101,7 @@ impl AuthConfig {
         }))
     }
 
-    #[cfg(not(all(feature = "tls-rustls", not(feature = "tls-native-tls"))))]
+    #[cfg(not(feature = "tls-rustls"))]
     #[expect(clippy::unused_async, reason = "matches the signature of the rustls version")]
     pub(super) async fn connect_tls(
         &self,

@@ -24,7 +24,7 @@ mod sentinel;
 #[cfg(all(feature = "sentinel", feature = "deadpool"))]
 mod sentinel_pool;
 mod standalone;
-#[cfg(all(feature = "tls-rustls", not(feature = "tls-native-tls")))]
+#[cfg(feature = "tls-rustls")]
 mod tls;
 pub(crate) mod tls_provider;
 mod trust_store;

@@ -82,6 +82,8 @@ async fn invalid_server_certificate_fails_immediately_with_reason() {
     }
 }
 
+/// The error comes from redis-rs, which does not read the store with both TLS features.
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn unreadable_system_trust_store_is_reported() {
     let Some(fixture) = TlsFixture::start("no") else { return };

@@ -42,8 +42,13 @@ mod silent_master;
 mod standalone;
 #[cfg(feature = "cli")]
 mod tls;
+#[cfg(all(feature = "cli", feature = "tls-native-tls"))]
+mod tls_both_features;
 #[cfg(feature = "cli")]
 mod tls_handshake;
+// The TLS library of macOS ignores `SSL_CERT_FILE`.
+#[cfg(all(feature = "tls-native-tls", not(feature = "tls-rustls"), not(target_os = "macos")))]
+mod tls_system_library;
 #[cfg(feature = "cli")]
 mod trust_store;
 mod trust_store_fixture;

@@ -7,6 +7,7 @@ use crate::cluster_fixture::Cluster;
 use crate::notices::assert_notice_hands_over;
 use crate::sentinel_fixture::MASTER_NAME;
 use crate::support::{Server, secs, with_timeout};
+use crate::trust_store_fixture::immediate_error;
 
 #[tokio::test]
 async fn cluster_locks_work_over_tls() {
@@ -99,7 +100,7 @@ async fn error_names_announced_address_missing_from_certificate() {
     // Two servers are needed, because a lone server does not learn its own IP address.
     let cluster = Cluster::with_tls(2, &localhost_cert);
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
-    let error = immediate_error(&url, &localhost_cert).await;
+    let error = immediate_error(open(&url, &localhost_cert)).await;
     let is_listed = |server| error.contains(&tls_address(server));
     assert!(error.contains("the cluster redirects clients to 127.0.0.1:"), "{error}");
     assert!(cluster.servers.iter().all(is_listed) && error.contains(reason), "{error}");
@@ -107,16 +108,9 @@ async fn error_names_announced_address_missing_from_certificate() {
     let master = Server::start_with(&localhost_cert.args());
     let sentinel = tls_sentinel(&master, &localhost_cert);
     let url = format!("rediss-sentinel://{}/{MASTER_NAME}", by_name(&sentinel));
-    let error = immediate_error(&url, &localhost_cert).await;
+    let error = immediate_error(open(&url, &localhost_cert)).await;
     let expected = format!("master {}: {reason}", tls_address(&master));
     assert!(error.contains(&expected), "{error}");
-}
-
-/// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
-async fn immediate_error(url: &str, certificate: &Certificate) -> String {
-    let manager = LockManager::single(open(url, certificate)).node_timeout(secs(10));
-    let manager = manager.outage_patience(secs(3600)).build().unwrap();
-    with_timeout(manager.lock("k").acquire()).await.unwrap_err().to_string()
 }
 
 pub(crate) fn tls_sentinel(master: &Server, certificate: &Certificate) -> Server {

@@ -1,5 +1,7 @@
 //! The system's trust store: a CA that is added while the process runs applies to later connections, and a store that
 //! cannot be read does not turn a transient fault into a permanent error.
+//!
+//! With both TLS features, redis-rs does not read the store, so the tests that need it to are compiled out.
 
 use std::{fs, io, net::TcpListener, thread};
 
@@ -22,6 +24,7 @@ async fn assert_survives_rotation(store: &TrustStore, server: &Server, node: imp
     assert_acquires(&manager, "after").await;
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn native_and_notice_connections_trust_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -43,6 +46,7 @@ async fn native_and_notice_connections_trust_added_ca() {
     }
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn connection_with_credentials_provider_trusts_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -53,6 +57,7 @@ async fn connection_with_credentials_provider_trusts_added_ca() {
     assert_survives_rotation(&store, &server, node).await;
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn pool_trusts_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -62,6 +67,7 @@ async fn pool_trusts_added_ca() {
 }
 
 /// The other server stays connected, so redis-rs reconnects by itself and reports no certificate error.
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn cluster_trusts_added_ca_of_one_server() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -75,6 +81,7 @@ async fn cluster_trusts_added_ca_of_one_server() {
     }
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn new_connection_of_cluster_pool_trusts_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -85,6 +92,7 @@ async fn new_connection_of_cluster_pool_trusts_added_ca() {
     assert_acquires(&manager(pool), "after").await;
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn sentinel_poller_trusts_added_ca() {
     let Some(store) = TrustStore::in_child_process() else { return };
@@ -101,6 +109,7 @@ async fn sentinel_poller_trusts_added_ca() {
     eventually("the manager polls the Sentinel", is_polled).await;
 }
 
+#[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn lack_of_descriptors_is_transient_for_every_kind_of_node() {
     let Some(store) = TrustStore::in_child_process() else { return };

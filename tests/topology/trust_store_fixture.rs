@@ -103,3 +103,10 @@ pub(crate) async fn assert_acquires(manager: &LockManager, key: &str) {
 pub(crate) async fn fails_transiently(manager: &LockManager) -> bool {
     is_outage(&with_timeout(manager.lock("k").try_acquire()).await.unwrap_err())
 }
+
+/// The error of an acquire that must fail immediately, although it would wait an hour for a transient outage.
+pub(crate) async fn immediate_error(node: Node) -> String {
+    let manager = LockManager::single(node).node_timeout(secs(10));
+    let manager = manager.outage_patience(secs(3600)).build().unwrap();
+    with_timeout(manager.lock("k").acquire()).await.unwrap_err().to_string()
+}
