@@ -201,6 +201,20 @@ async fn routine_query_goes_only_to_master_of_latest_key_beside_pings() {
 }
 
 #[tokio::test]
+async fn first_query_goes_to_master_of_first_key() {
+    let cluster = Cluster::with_masters(3);
+    // The only seed, because redis-rs reads the slots from a seed.
+    let seed = cluster.master_for(KEY).url();
+    cluster.servers.iter().for_each(Server::reset_calls);
+    for _ in 0..10 {
+        let builder = LockManager::single(Node::cluster([&seed]).unwrap());
+        let manager = builder.node_timeout(secs(10)).build().unwrap();
+        with_timeout(manager.lock(KEY).acquire()).await.unwrap().release().await.unwrap();
+    }
+    assert_eq!(queries_on_other_shards(&cluster, KEY), 0);
+}
+
+#[tokio::test]
 async fn ping_triggers_no_routine_query() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
@@ -242,9 +256,13 @@ async fn assert_only_master_is_queried(
         eventually("the masters are read", async || total_cluster_commands(cluster) >= queries)
             .await;
     }
+    assert_eq!(queries_on_other_shards(cluster, key), 0, "{key}");
+}
+
+fn queries_on_other_shards(cluster: &Cluster, key: &str) -> u64 {
     let master = cluster.master_for(key);
     let others = cluster.servers.iter().filter(|server| server.port() != master.port());
-    assert_eq!(others.map(cluster_commands).sum::<u64>(), 0, "queries beside the master of {key}");
+    others.map(cluster_commands).sum()
 }
 
 async fn hold_renewed_lock(node: Node) -> (LockManager, LockGuard, Events) {

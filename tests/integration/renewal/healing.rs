@@ -230,13 +230,13 @@ async fn scripts_per_renewal_are_bounded_while_node_keeps_losing_key() {
         events.renewals() >= 3 && losses >= 3
     })
     .await;
-    // One more renewal may be in flight.
-    let renewals = events.renewals() as u64 + 1;
-    // Each pass extends on all nodes, and heals the first.
+    let renewals = events.renewals() as u64;
+    // Each pass extends on all nodes, and heals the first. The two extra scripts are a resend after `NOSCRIPT`, and a renewal
+    // that may be in flight.
     for (server, per_pass) in servers.iter().zip([2, 1, 1]) {
         let scripts = server.script_calls();
         assert!(
-            scripts <= renewals * (1 + MAX_PASSES * per_pass),
+            scripts <= renewals * (1 + MAX_PASSES * per_pass) + 2,
             "{scripts} for {renewals} renewals"
         );
     }

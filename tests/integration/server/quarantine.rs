@@ -83,15 +83,14 @@ async fn restarted_node_is_not_healed_during_quarantine() {
 
 #[tokio::test]
 async fn restarted_node_is_healed_after_quarantine_ends() {
-    let (fixture, events) = (Fixture::with_servers(3), Events::default());
+    let fixture = Fixture::with_servers(3);
     let builder = fixture.builder().ttl(secs(3)).restart_quarantine(secs(3));
     let manager = builder.outage_patience(Duration::MAX).build().unwrap();
     let retry = Retry::jittered(millis(20), millis(20));
-    let request = manager.lock("k").retry(retry).on_renewal(events.callback());
+    let request = manager.lock("k").retry(retry);
     let _guard = with_timeout(request.auto_renew_every(millis(20)).acquire()).await.unwrap();
     fixture.wait_for_all_votes(&manager, "k").await;
     fixture.servers()[0].restart();
-    events.wait_for_renewals(20).await;
     eventually("the key is restored", async || fixture.servers()[0].get("k").is_some()).await;
 }
 
