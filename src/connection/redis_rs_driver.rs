@@ -112,6 +112,7 @@ impl RedisRsDriver {
         let node_timeout = self.connection.context.node_timeout;
         let activity = self.activity.clone();
         let failover = self.transport.clone().missed_failover(&activity, node_timeout);
+        // Requests are polled first, so that the first query of the masters can use their key.
         tokio::select! {
             biased;
             () = poll_fn(|cx| self.poll(cx)) => return,

@@ -11,7 +11,8 @@ use crate::{rt::lock, types::key::Key};
 pub(crate) struct Activity {
     /// The key of the latest lock command, which may be one that only reads its lock.
     pub(super) latest_key: Mutex<Option<Arc<Key>>>,
-    /// Notified only when `latest_key` is set. Otherwise a `PING` would cause a query to a shard that is no longer in use.
+    /// Notified only by a request that updates `latest_key`. Otherwise a `PING` would cause a query to a shard that is no
+    /// longer in use.
     pub(super) used: Notify,
     /// Notified while a request that has timed out is unanswered. The timer wakes the driver once per node timeout then.
     pub(crate) overdue: Notify,

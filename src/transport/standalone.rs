@@ -82,7 +82,7 @@ async fn open(
     };
     let config = build_config(credentials_adapter).set_pipeline_buffer_size(QUEUE_SIZE);
     match (connect_redis_rs(client, &config).await, handshake_error) {
-        // The first error is transient. That of redis-rs may be permanent only because of its trust store.
+        // Keep the transient error: redis-rs can fail permanently just because its trust store is unreadable or empty.
         (Err(error), Some(first_error)) if !is_error_reply(&error) => Err(first_error.into()),
         (connected, _) => connected.map(RawConnection::from_server),
     }
