@@ -6,6 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::certificate::{Certificate, tls_address};
 use crate::support::{Server, all_error_text, secs, with_timeout};
+use crate::trust_store_fixture::start_tls_server;
 
 #[derive(Clone, Copy, Debug)]
 enum Cut {
@@ -16,7 +17,7 @@ enum Cut {
 #[tokio::test]
 async fn connect_succeeds_if_first_handshake_is_cut_off() {
     let Some(certificate) = Certificate::for_servers() else { return };
-    let server = start_server(&certificate);
+    let server = start_tls_server(&certificate);
     for cut in [Cut::Eof, Cut::Reset] {
         let url = format!("rediss://{}", start_proxy(&server, cut).await);
         let guard = try_acquire(&url, &certificate).await;
@@ -28,7 +29,7 @@ async fn connect_succeeds_if_first_handshake_is_cut_off() {
 #[tokio::test]
 async fn error_reply_after_cut_off_handshake_is_reported() {
     let Some(certificate) = Certificate::for_servers() else { return };
-    let server = start_server(&certificate);
+    let server = start_tls_server(&certificate);
     server.create_user("ann", "right", &["~*", "+@all"]);
     for (password, suffix, expected) in [
         ("wrong", "", "authentication failed"),
@@ -45,14 +46,10 @@ async fn error_reply_after_cut_off_handshake_is_reported() {
 #[tokio::test]
 async fn cut_off_handshake_stays_transient_if_second_one_fails_too() {
     let Some(certificate) = Certificate::for_servers() else { return };
-    let server = start_server(&certificate);
+    let server = start_tls_server(&certificate);
     let url = format!("rediss://{}", start_proxy(&server, Cut::Eof).await);
     let error = try_acquire(&url, &Certificate::new()).await.unwrap_err();
     assert!(is_outage(&error), "{error}");
-}
-
-fn start_server(certificate: &Certificate) -> Server {
-    Server::start_with(&[&certificate.args()[..], &["--tls-auth-clients", "no"]].concat())
 }
 
 /// Starts a proxy that cuts off its first connection, and forwards the others to `server`. Returns its address.

@@ -42,7 +42,7 @@ impl TrustStore {
     }
 
     pub(crate) fn start_server(&self) -> Server {
-        Server::start_with(&[&self.first.args()[..], &["--tls-auth-clients", "no"]].concat())
+        start_tls_server(&self.first)
     }
 
     pub(crate) fn start_cluster(&self, masters: usize) -> Cluster {
@@ -79,6 +79,11 @@ impl TrustStore {
         server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     }
+}
+
+/// Starts a server that needs no client certificate.
+pub(crate) fn start_tls_server(certificate: &Certificate) -> Server {
+    Server::start_with(&[&certificate.args()[..], &["--tls-auth-clients", "no"]].concat())
 }
 
 pub(crate) fn url(server: &Server) -> String {
