@@ -6,12 +6,13 @@
 //! ```
 #![allow(clippy::print_stdout, reason = "examples print their progress")]
 
+#[expect(dead_code, reason = "this example builds its own manager")]
 mod shared;
 
 use std::{error::Error, time::Duration};
 
-use redlatch::{LockManager, Node, NodeError, Result};
-use shared::{Log, manager, nodes};
+use redlatch::{ClockDrift, LockManager, Node, NodeError, Result, Retry};
+use shared::{Log, nodes};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -35,7 +36,18 @@ async fn main() -> Result<()> {
     lock(manager(nodes)?, &key, log).await
 }
 
-/// Takes the lock, inspects it as another client would, and releases it.
+fn manager(nodes: Vec<Node>) -> Result<LockManager> {
+    LockManager::quorum(nodes)
+        // A waiter that gets no release notices tries again after 50 ms, plus a random time of up to 200 ms.
+        .retry(Retry::jittered(Duration::from_millis(50), Duration::from_millis(200)))
+        // Clocks run at different rates, so a guard ends 2 % of the TTL plus 5 ms before its keys expire.
+        .clock_drift(ClockDrift::new(0.02, Duration::from_millis(5)))
+        // `release` waits at most this long for a majority. After that, the release is retried in the background.
+        .release_timeout(Duration::from_secs(2))
+        .build()
+}
+
+/// Takes the lock, extends it, inspects it as another client would, and releases it.
 async fn lock(manager: LockManager, key: &str, log: Log) -> Result<()> {
     for node in manager.ping().await {
         match node.round_trip() {
@@ -46,6 +58,12 @@ async fn lock(manager: LockManager, key: &str, log: Log) -> Result<()> {
     let guard = manager.lock(key).ttl(Duration::from_secs(10)).acquire().await?;
     let (token, left) = (guard.fencing_token(), guard.remaining());
     log.print("holder", format!("acquired, fencing token {token}, valid for {left:.2?}"));
+
+    guard.extend(Duration::from_secs(30)).await?;
+    log.print(
+        "holder",
+        format!("extended to {:?}, valid for {:.2?}", guard.ttl(), guard.remaining()),
+    );
 
     let status = manager.inspect(key).await?;
     for vote in status.votes() {

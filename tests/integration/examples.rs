@@ -33,7 +33,7 @@ macro_rules! examples {
 
 examples! {
     quickstart: &["Alice", "Bob", "done: the second token is higher"];
-    quorum: &["acquired, fencing token", "still held: false"];
+    quorum: &["acquired, fencing token", "extended to 30s", "still held: false"];
     critical_section: &["returned 42", "page 1", "stopped: it expired before it was extended"];
     watchdog: &["renewed, valid for", "still held: false"];
     worker: &["works on page 2", "stops: its guard gave it up"];
@@ -47,6 +47,7 @@ examples! {
     fencing_sql: &["writes its draft: 1 row", "wakes up and writes: 0 rows", "report by holder 2"];
     fencing_objects: &["refuses holder 1: 412", "is stale", "report by holder 2"];
     fencing_http: &["wakes up, PUT /report: 412", "without a token, PUT /report: 428"];
+    spans: &["wait{key=", "attempt failed", "lock acquired", "lock renewed", "}: spans: charging the card", "lock released"];
 }
 
 #[cfg(feature = "metrics")]
