@@ -98,6 +98,7 @@ macro_rules! link_definitions {
             "[upgrading]: crate::guide::operations#upgrading-redlatch\n",
             "[URLs]: crate::guide::configuration#urls\n",
             "[variables]: crate::guide::cli#servers-and-settings\n",
+            "[waiting]: crate::guide::using#waiting\n",
             "[web handler]: crate::guide::recipes#a-web-handler\n",
             "[what it does not promise]: crate::guide::promises#what-it-does-not-promise\n",
             "[what it promises]: crate::guide::promises#what-it-promises\n",
