@@ -50,10 +50,12 @@ pub(super) fn is_tls(pool: &Pool) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use deadpool_redis::{Config, ConnectionAddr, ConnectionInfo};
+
     use super::*;
 
     fn pool(url: &str) -> Pool {
-        deadpool_redis::Config::from_url(url).create_pool(None).unwrap()
+        Config::from_url(url).create_pool(None).unwrap()
     }
 
     #[test]
@@ -64,5 +66,18 @@ mod tests {
         );
         assert_eq!(address_of(&pool("redis://127.0.0.1")).unwrap(), "127.0.0.1:6379");
         assert_eq!(address_of(&pool("redis+unix:///tmp/r.sock")).unwrap(), "/tmp/r.sock");
+    }
+
+    #[test]
+    fn tls_pool_has_address_and_is_tls() {
+        // Not a URL, because redis-rs refuses `rediss://` without a TLS feature.
+        let addr =
+            ConnectionAddr::TcpTls { host: "localhost".to_owned(), port: 7001, insecure: false };
+        let config =
+            Config::from_connection_info(ConnectionInfo { addr, ..ConnectionInfo::default() });
+        let tls = config.create_pool(None).unwrap();
+        assert_eq!(address_of(&tls).unwrap(), "localhost:7001");
+        assert!(is_tls(&tls));
+        assert!(!is_tls(&pool("redis://localhost:7001")));
     }
 }

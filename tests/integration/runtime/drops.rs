@@ -84,7 +84,9 @@ async fn many_guards_dropped_at_once_are_released(fixture: Fixture) {
         guards.push(manager.lock(format!("k{n}")).ttl(secs(600)).await.unwrap());
     }
     drop(guards);
-    fixture.wait_until_empty("k299").await;
+    for n in 0..300 {
+        fixture.wait_until_empty(&format!("k{n}")).await;
+    }
 }
 
 async fn dropped_auto_renewed_guard_is_released(fixture: Fixture) {
