@@ -16,7 +16,6 @@ macro_rules! link_definitions {
             "[breaking lock]: crate::guide::cli#break\n",
             "[cancel safety]: crate::guide::using#cancel-safety\n",
             "[certificates]: crate::guide::configuration#passwords-and-certificates\n",
-            "[changelog]: crate::guide::changelog\n",
             "[CI steps]: crate::guide::recipes#a-lock-across-ci-steps\n",
             "[claims]: crate::guide::architecture#claims\n",
             "[cluster]: crate::guide::configuration#cluster\n",
@@ -95,7 +94,7 @@ macro_rules! link_definitions {
             "[unfenced]: crate::guide::correctness#unfenced-locks\n",
             "[Unreleased]: crate::guide::changelog#unreleased\n",
             "[upgrade]: crate::guide::operations#upgrading-nodes-one-by-one\n",
-            "[upgrading]: crate::guide::operations#upgrading-redlatch\n",
+            "[upgrading]: crate::guide::upgrading\n",
             "[URLs]: crate::guide::configuration#urls\n",
             "[variables]: crate::guide::cli#servers-and-settings\n",
             "[waiting]: crate::guide::using#waiting\n",
@@ -119,6 +118,7 @@ chapters! {
     correctness "correctness.md"
     recipes "recipes.md"
     operations "operations.md"
+    upgrading "upgrading.md"
     moving "moving.md"
     cli "cli.md"
     cron "cron.md"

@@ -197,8 +197,8 @@ impl LockGuard {
     /// It never shortens the lock's life and never revives a lock that is gone. On a quorum, it
     /// [restores the key](crate::guide::using#healing) on a minority of nodes that lack it.
     ///
-    /// Later renewals use `ttl` if it is longer than the request's TTL, and the request's TTL otherwise. After a long
-    /// extend, a crash therefore blocks others for longer.
+    /// Later renewals and [tickets](Self::into_ticket) use `ttl` if it is longer than the request's TTL, and the request's
+    /// TTL otherwise. After a long extend, a crash therefore blocks others for longer.
     ///
     /// # Cancel safety
     ///
