@@ -183,7 +183,8 @@ jobs:
       - uses: taiki-e/install-action@cargo-semver-checks
       - name: Against the commits that count as released
         run: |
-          for baseline in b898d96 31f0091 2d7e34e e6ccb6a 5ca8926 723cc21 e107e9d4 947e1bd7 61333d11 56ae57d4; do
+          baselines=$(grep -v '^#' scripts/lib/compat/baselines)
+          for baseline in $baselines; do
               cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "$baseline"
           done
       - name: Against the main branch

@@ -45,7 +45,7 @@ const EARLIEST: Version = version!("958c975");
 const V31F0091: Version = version!("31f0091");
 /// The first version with request IDs, turns and readers.
 const V2D7E34E: Version = version!("2d7e34e", "turn", "holder");
-/// 5ca8926, 723cc21, e107e9d4, 947e1bd7, 61333d11 and 56ae57d4 have the same scripts.
+/// The later baselines have the same scripts.
 const E6CCB6A: Version = Version {
     touch: script!("e6ccb6a", "holder", "touch"),
     ..version!("e6ccb6a", "turn", "holder")
