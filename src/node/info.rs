@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
+use super::missing_masters::{self, MissingMasters};
 use crate::{
     connection::ManagedConnection,
     error::NodeError,
@@ -57,6 +58,9 @@ impl InfoRequest<'_> {
         let mut node_info = self.parse_replies(acl, replies, sent_at_micros, wall_micros());
         node_info.turn_key_error = turn_key_error;
         if is_cluster {
+            let replied = node_info.servers.iter().filter_map(|server| server.address.as_deref());
+            node_info.missing_masters =
+                missing_masters::fetch(connection, &replied.collect()).await;
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
                 server.write_error = self.fetch_write_error(connection, server).await;
             }
@@ -198,7 +202,14 @@ impl InfoRequest<'_> {
                 .and_then(|found| found.ok_or(Failure::UnexpectedReply))
                 .map_err(|failure| failure.to_string())
         });
-        NodeInfo { servers, info_error, appendfsync, acl, turn_key_error: None }
+        NodeInfo {
+            servers,
+            info_error,
+            appendfsync,
+            acl,
+            turn_key_error: None,
+            missing_masters: None,
+        }
     }
 }
 
@@ -308,6 +319,8 @@ pub(crate) struct NodeInfo {
     pub(crate) acl: AclStatus,
     /// Why the server rejects the sample lock's turn key, although it accepts the lock and its fence.
     pub(crate) turn_key_error: Option<TurnKeyError>,
+    /// The masters of a cluster that are not in `servers`.
+    pub(crate) missing_masters: Option<MissingMasters>,
 }
 
 impl NodeInfo {

@@ -10,6 +10,7 @@ pub(crate) mod client;
 pub(crate) mod info;
 pub(crate) mod into_node;
 pub(crate) mod memory;
+pub(crate) mod missing_masters;
 pub(crate) mod read;
 pub(crate) mod subscriber;
 

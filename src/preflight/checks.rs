@@ -122,6 +122,14 @@ pub(super) static SERVER_UNCHECKED: Check = Check {
     consequence: "problems of this server that make locks unsafe may go unnoticed",
     advice: "grant +info with ACL SETUSER, or check manually",
 };
+/// Not a warning, because a manager whose slot map predates a failover can report the new master indefinitely.
+pub(super) static MASTER_UNCHECKED: Check = Check {
+    code: "master-unchecked",
+    severity: Severity::Unchecked,
+    consequence: "locks in its hash slots may be unavailable, and problems that make them unsafe go unnoticed",
+    advice: "check that every master runs, that this machine can reach it, and that it has the user and the password: \
+             ACL SETUSER applies to one server only",
+};
 pub(super) static CLOCK_UNCHECKED: Check = Check {
     code: "clock-unchecked",
     severity: Severity::Unchecked,

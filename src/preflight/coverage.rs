@@ -1,7 +1,10 @@
 //! Records which checks could run on each node, so that a skipped check is never reported as passed.
 
 use super::{EvaluationInput, NodeReport};
-use crate::node::info::{AclStatus, NodeInfo, ServerInfo};
+use crate::node::{
+    info::{AclStatus, NodeInfo, ServerInfo},
+    missing_masters::MissingMasters,
+};
 
 /// The subjects of the checks, in the order in which they are shown.
 const SUBJECTS: [&str; 8] = [
@@ -20,6 +23,8 @@ const SUBJECTS: [&str; 8] = [
 pub(super) struct Coverage {
     node: String,
     skipped: Vec<&'static str>,
+    /// The masters of a cluster on which nothing was checked: their addresses, or one entry with their number.
+    skipped_masters: Vec<String>,
 }
 
 impl Coverage {
@@ -28,7 +33,18 @@ impl Coverage {
         let checked = info.map(|info| checked_subjects(input, info)).unwrap_or_default();
         let subjects = SUBJECTS.into_iter().zip(checked);
         let skipped = subjects.filter_map(|(subject, is_checked)| (!is_checked).then_some(subject));
-        Self { node: node.name.clone(), skipped: skipped.collect() }
+        let skipped_masters = match info.and_then(|info| info.missing_masters.as_ref()) {
+            Some(MissingMasters::Addresses(addresses)) => addresses.clone(),
+            Some(MissingMasters::Count { missing, total }) => {
+                vec![format!("{missing} of the {total} masters of {}", node.name)]
+            }
+            Some(MissingMasters::Unknown(_)) | None => Vec::new(),
+        };
+        Self { node: node.name.clone(), skipped: skipped.collect(), skipped_masters }
+    }
+
+    fn is_checked(&self, subject: &str) -> bool {
+        self.skipped_masters.is_empty() && !self.skipped.contains(&subject)
     }
 
     fn is_all_skipped(&self) -> bool {
@@ -69,11 +85,11 @@ fn checked_subjects(input: &EvaluationInput, info: &NodeInfo) -> [bool; SUBJECTS
 }
 
 /// Formats a line with the nodes that were checked and the subjects that were checked on all of them, and then a line
-/// for each node on which something was skipped.
+/// for each node and each cluster master on which something was skipped.
 pub(super) fn summary(nodes: &[Coverage]) -> String {
     let checked_nodes = || nodes.iter().filter(|node| !node.is_all_skipped());
     let names: Vec<_> = checked_nodes().map(|node| &*node.node).collect();
-    let is_checked = |subject: &&str| checked_nodes().all(|node| !node.skipped.contains(subject));
+    let is_checked = |subject: &&str| checked_nodes().all(|node| node.is_checked(subject));
     let subjects: Vec<_> = SUBJECTS.into_iter().filter(is_checked).collect();
     let checked = match (&names[..], &subjects[..]) {
         ([], _) => "no server was checked".to_owned(),
@@ -85,5 +101,7 @@ pub(super) fn summary(nodes: &[Coverage]) -> String {
             if node.is_all_skipped() { "all checks".to_owned() } else { node.skipped.join(", ") };
         format!("\nskipped on {}: {subjects}", node.node)
     });
-    [checked].into_iter().chain(skipped).collect()
+    let masters = nodes.iter().flat_map(|node| &node.skipped_masters);
+    let masters = masters.map(|master| format!("\nskipped on {master}: all checks"));
+    [checked].into_iter().chain(skipped).chain(masters).collect()
 }

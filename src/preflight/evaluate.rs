@@ -8,14 +8,17 @@ use std::cmp::Reverse;
 use super::{
     EvaluationInput, Finding, NodeReport, Severity, acl,
     checks::{
-        CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, NO_ANSWER,
-        NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT,
-        UNTESTED_VERSION, WRITES_REFUSED,
+        CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, MASTER_UNCHECKED,
+        NO_ANSWER, NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
+        TURN_SLOT, UNTESTED_VERSION, WRITES_REFUSED,
     },
     with_location,
 };
 use crate::{
-    node::info::{ClockOffset, NodeInfo, ServerInfo},
+    node::{
+        info::{ClockOffset, NodeInfo, ServerInfo},
+        missing_masters::MissingMasters,
+    },
     protocol::error::TurnKeyError,
     types::validity::majority_size,
 };
@@ -55,6 +58,7 @@ fn check_node(input: &EvaluationInput, node: &NodeReport) -> Vec<Finding> {
             let servers = info.servers.iter();
             let mut findings: Vec<_> =
                 servers.flat_map(|server| check_server(input, node, server)).collect();
+            findings.extend(check_missing_masters(node, info));
             findings.extend(check_fsync(node, info));
             findings.extend(unchecked_findings(input, node, info));
             findings.extend(acl::evaluate(input, &node.name, &info.acl));
@@ -170,7 +174,38 @@ fn check_replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     }
     let finding = REPLICAS.finding(None, format!("it has replicas: {count}"));
     let severity = if node.is_cluster_or_sentinel { Severity::Advice } else { Severity::Warning };
-    Some(finding.with_severity(severity))
+    let mut finding = finding.with_severity(severity);
+    // Only the servers of a cluster have an `address`.
+    if server.address.is_some() {
+        finding.advice.push_str(
+            "; where addresses are reused, as those of pods are, give the cluster its own user, other than default",
+        );
+    }
+    Some(finding)
+}
+
+/// Reports the masters of a cluster on which no check could run.
+fn check_missing_masters(node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
+    let node = Some(node.name.as_str());
+    match &info.missing_masters {
+        None => Vec::new(),
+        Some(MissingMasters::Addresses(addresses)) => {
+            let problem = |address| format!("{address}: there is no connection to this master");
+            addresses
+                .iter()
+                .map(|address| MASTER_UNCHECKED.finding(node, problem(address)))
+                .collect()
+        }
+        Some(MissingMasters::Count { missing, total }) => {
+            let problem = format!("there is no connection to {missing} of its {total} masters");
+            vec![MASTER_UNCHECKED.finding(node, problem)]
+        }
+        Some(MissingMasters::Unknown(message)) => {
+            let problem = format!("CLUSTER SLOTS: {message}; a master may have been skipped");
+            let advice = "if the command was denied, grant +cluster|slots with ACL SETUSER on every server; otherwise try again";
+            vec![SERVER_UNCHECKED.finding(node, problem).with_advice(advice.to_owned())]
+        }
+    }
 }
 
 /// Reports an append-only file that is not synced after every write.
@@ -318,6 +353,7 @@ mod tests {
             appendfsync: None,
             acl: acl_status,
             turn_key_error: None,
+            missing_masters: None,
         };
         NodeReport { name: name.to_owned(), is_cluster_or_sentinel: false, info: Some(Ok(info)) }
     }

@@ -43,13 +43,17 @@ use crate::{
 /// | `turn-rights` | advice | the user may not use the key that records a lock's oldest waiter |
 /// | `turn-slot` | advice | the server puts that key in another hash slot than the lock |
 /// | `ping-right` | advice | the user may not `PING` |
-/// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs |
+/// | `master-unchecked` | unchecked† | the manager has no connection to a master of a cluster, which may be down or refuse the login |
+/// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs, or a cluster's `CLUSTER SLOTS` fails |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
 /// | `fsync-unchecked` | unchecked | the append-only file is on, but `CONFIG GET appendfsync` is refused |
 /// | `rights-unchecked` | unchecked | the server does not report ACL permissions |
 /// | `keys-unchecked` | unchecked | the user may only use some keys or channels, and no key prefix is set |
 ///
 /// \* Only a warning if a majority of the nodes has no critical finding, because locks then still work.
+///
+/// † A manager that has not followed a failover also reports the healthy new master, possibly for as long as it uses no key
+/// there. `redlatch doctor` always has a new manager, and shows this finding as a warning.
 ///
 /// If a server is older than Redis 7, its ACL permissions cannot be checked. This is reported in
 /// [`notes`](Self::notes), and not as a finding.

@@ -16,6 +16,8 @@
 
 #[path = "../support/certificate.rs"]
 mod certificate;
+#[path = "../topology/cluster_fixture.rs"]
+mod cluster_fixture;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -28,6 +30,7 @@ mod daemons;
 #[cfg(target_os = "linux")]
 mod descendants;
 mod doctor;
+mod doctor_cluster;
 mod exit_codes;
 mod inherited;
 mod inspect;

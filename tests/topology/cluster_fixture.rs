@@ -41,6 +41,11 @@ impl Cluster {
         cluster
     }
 
+    /// Starts `n` masters that share the slots, and one more that has none.
+    pub(crate) fn with_empty_master(n: usize) -> Self {
+        Self::start(n, 1, &[])
+    }
+
     /// Starts one server that announces `port` to its clients.
     pub(crate) fn with_announced_port(port: u16) -> Self {
         Self::start(1, 0, &["--cluster-announce-port", &port.to_string()])
@@ -89,6 +94,21 @@ impl Cluster {
 
     pub(crate) fn url(&self) -> String {
         format!("redis-cluster://{}", self.addresses())
+    }
+
+    /// Creates the user `locks` with these rules on every server, and returns a URL that authenticates as that user.
+    pub(crate) fn create_user(&self, rules: &[&str]) -> String {
+        for server in &self.servers {
+            server.create_user("locks", "secret", rules);
+        }
+        format!("redis-cluster://locks:secret@{}", self.addresses())
+    }
+
+    /// Changes a setting on every server.
+    pub(crate) fn configure(&self, name: &str, value: &str) {
+        for server in &self.servers {
+            server.command(&["CONFIG", "SET", name, value]);
+        }
     }
 
     pub(crate) fn node(&self) -> Node {

@@ -2,7 +2,7 @@
 
 use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severity};
 
-use crate::cluster_fixture::{Cluster, pool};
+use crate::cluster_fixture::{Cluster, pool, wait_until};
 use crate::sentinel_fixture::Sentinels;
 use crate::support::{Server, secs, with_timeout};
 
@@ -24,6 +24,74 @@ async fn preflight_checks_every_cluster_master() {
     let preflight = run_preflight(cluster.builder()).await;
     assert_eq!(checks(&preflight), ["eviction"], "{preflight}");
     assert_eq!(preflight.findings()[0].node(), Some(&*cluster.addresses()));
+}
+
+#[tokio::test]
+async fn preflight_reports_master_that_refuses_login_as_unchecked() {
+    let cluster = Cluster::with_masters(3);
+    let url = cluster.create_user(&["~*", "&*", "+@all"]);
+    cluster.servers[2].command(&["ACL", "DELUSER", "locks"]);
+    for url in [url.clone(), format!("{url}?protocol=resp3")] {
+        assert_unchecked(&run_preflight(LockManager::single(url)).await, &cluster.servers[2]);
+    }
+}
+
+#[tokio::test]
+async fn preflight_reports_dead_master_as_unchecked() {
+    let cluster = Cluster::with_masters(3);
+    cluster.servers[1].kill();
+    for node in [cluster.node(), Node::from(cluster.pool())] {
+        assert_unchecked(&run_preflight(LockManager::single(node)).await, &cluster.servers[1]);
+    }
+}
+
+#[tokio::test]
+async fn preflight_accepts_master_without_slots() {
+    let cluster = Cluster::with_empty_master(2);
+    let preflight = run_preflight(cluster.builder()).await;
+    assert_eq!(checks(&preflight), ["persistence"; 2], "{preflight}");
+}
+
+#[tokio::test]
+async fn preflight_accepts_announced_host_names() {
+    let cluster = Cluster::with_masters(3);
+    if cluster.servers[0].skip_if_unsupported("cluster-announce-hostname", (7, 0)) {
+        return;
+    }
+    cluster.configure("cluster-announce-hostname", "localhost");
+    cluster.configure("cluster-preferred-endpoint-type", "hostname");
+    let knows_all = |server: &Server| {
+        server.query::<String>(&["CLUSTER", "NODES"]).matches(",localhost").count() == 3
+    };
+    wait_until("all servers list the host names", || cluster.servers.iter().all(knows_all));
+    let preflight = run_preflight(cluster.builder()).await;
+    assert_eq!(checks(&preflight), ["persistence"; 3], "{preflight}");
+    assert!(preflight.findings()[0].problem().starts_with("localhost:"), "{preflight}");
+}
+
+#[tokio::test]
+async fn preflight_reports_failed_query_of_masters() {
+    let cluster = Cluster::with_masters(3);
+    let manager = LockManager::single(cluster.create_user(&["~*", "&*", "+@all"]));
+    let manager = manager.node_timeout(secs(10)).build().unwrap();
+    // Connecting needs `CLUSTER SLOTS` too, so it is denied only afterwards.
+    assert_eq!(checks(&with_timeout(manager.preflight()).await), ["persistence"; 3]);
+    for server in &cluster.servers {
+        server.command(&["ACL", "SETUSER", "locks", "-cluster"]);
+    }
+    let preflight = with_timeout(manager.preflight()).await;
+    assert_eq!(checks(&preflight)[3..], ["server-unchecked"], "{preflight}");
+    let finding = &preflight.findings()[3];
+    assert!(finding.problem().starts_with("CLUSTER SLOTS: "), "{finding}");
+    assert!(finding.advice().contains("+cluster|slots") && !finding.advice().contains("+info"));
+}
+
+#[tokio::test]
+async fn preflight_advises_own_user_for_cluster_with_replicas() {
+    let cluster = Cluster::with_replicas(1);
+    let preflight = run_preflight(cluster.builder()).await;
+    assert_eq!(checks(&preflight), ["persistence", "replicas"], "{preflight}");
+    assert!(preflight.findings()[1].advice().contains("its own user"), "{preflight}");
 }
 
 #[tokio::test]
@@ -80,6 +148,7 @@ async fn preflight_reports_replicas_and_same_server_under_sentinel() {
         run_preflight(fixture.builder().ttl(secs(60)).restart_quarantine(secs(60))).await;
     assert_eq!(checks(&preflight), ["replicas"], "{preflight}");
     assert_eq!(preflight.worst(), Some(Severity::Advice));
+    assert!(!preflight.findings()[0].advice().contains("its own user"), "{preflight}");
     let master: &Server = &fixture.servers[0];
     let nodes = [Node::from(fixture.pool()), Node::open(master.url()).unwrap()];
     let preflight = run_preflight(LockManager::quorum(nodes)).await;
@@ -88,6 +157,20 @@ async fn preflight_reports_replicas_and_same_server_under_sentinel() {
 
 async fn run_preflight(builder: LockManagerBuilder) -> Preflight {
     with_timeout(builder.node_timeout(secs(10)).build().unwrap().preflight()).await
+}
+
+/// Asserts that two of three masters were checked, and that `master` is reported as the third.
+#[track_caller]
+fn assert_unchecked(preflight: &Preflight, master: &Server) {
+    assert_eq!(
+        checks(preflight),
+        ["persistence", "persistence", "master-unchecked"],
+        "{preflight}"
+    );
+    let finding = &preflight.findings()[2];
+    assert!(finding.problem().starts_with(&format!("{}: ", master.name())), "{finding}");
+    assert_eq!(finding.severity(), Severity::Unchecked);
+    assert!(preflight.is_ok());
 }
 
 fn checks(preflight: &Preflight) -> Vec<&str> {

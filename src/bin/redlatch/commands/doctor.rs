@@ -1,6 +1,9 @@
 //! `redlatch doctor`: reports problems in the servers' configuration, and the settings that must match on all hosts.
 
-use std::fmt::{self, Display, Write};
+use std::{
+    cmp::Reverse,
+    fmt::{self, Display, Write},
+};
 
 use redlatch::{Finding, LockManager, Preflight, Severity};
 use serde::Serialize;
@@ -15,8 +18,11 @@ use crate::{
 pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &Reporter) -> u8 {
     let preflight = manager.preflight().await;
     let warnings = reporter.setting_warnings();
-    let is_shown = |finding: &&Finding| !options.quiet || finding.severity() >= Severity::Warning;
-    let server_findings = preflight.findings().iter().filter(is_shown).map(FindingView::new);
+    let is_shown =
+        |finding: &&Finding| !options.quiet || shown_severity(finding) >= Severity::Warning;
+    let mut shown: Vec<_> = preflight.findings().iter().filter(is_shown).collect();
+    shown.sort_by_key(|finding| Reverse(shown_severity(finding)));
+    let server_findings = shown.into_iter().map(FindingView::new);
     let setting_findings =
         warnings.iter().map(|warning| FindingView::from_setting_warning(warning));
     let findings: Vec<_> = server_findings.chain(setting_findings).collect();
@@ -47,6 +53,11 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     }
 }
 
+/// Raises `master-unchecked` to a warning: this manager is new, so an outdated slot map cannot be the cause.
+fn shown_severity(finding: &Finding) -> Severity {
+    if finding.check() == "master-unchecked" { Severity::Warning } else { finding.severity() }
+}
+
 /// One line of `--json` output.
 #[derive(Debug, Serialize)]
 struct JsonFinding<'a> {
@@ -68,7 +79,7 @@ struct FindingView<'a> {
 impl<'a> FindingView<'a> {
     fn new(finding: &'a Finding) -> Self {
         Self {
-            severity: finding.severity().to_string(),
+            severity: shown_severity(finding).to_string(),
             check: finding.check(),
             node: finding.node(),
             problem: finding.problem(),
@@ -109,8 +120,9 @@ fn format_report(
     preflight: &Preflight,
     settings: &SharedSettings,
 ) -> String {
-    let mut text =
-        format!("{}\n{settings}\n{}", preflight.coverage_summary(), format_findings(findings));
+    // The summary can contain addresses that a server has announced.
+    let summary: Vec<_> = preflight.coverage_summary().lines().map(printable).collect();
+    let mut text = format!("{}\n{settings}\n{}", summary.join("\n"), format_findings(findings));
     preflight.notes().iter().for_each(|note| text.extend(["note: ", &printable(note), "\n"]));
     text.push_str(if findings.is_empty() { "no problems found\n" } else { "" });
     text

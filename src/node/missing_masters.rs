@@ -1,0 +1,148 @@
+//! Finds the masters of a cluster that are missing from its reply to `INFO`.
+//!
+//! redis-rs sends `INFO` once to each master's address to which it is connected, and silently skips the others. So the
+//! addresses that replied are compared with those in `CLUSTER SLOTS`. Only their numbers decide whether a master is missing,
+//! because redis-rs can spell an address differently: it fills in a host that the cluster does not announce.
+//!
+//! No command is sent to a missing master or for its slots. If that master hangs, such a command makes locks fail on the
+//! healthy shards too.
+
+use std::collections::BTreeSet;
+
+use redis::{Value, cmd};
+
+use crate::{connection::ManagedConnection, protocol::error::Failure};
+
+/// How `CLUSTER SLOTS` shows a host that is not known.
+const UNKNOWN_HOSTS: [&str; 2] = ["", "?"];
+
+/// The masters that serve slots, but have not replied to `INFO`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum MissingMasters {
+    /// Their addresses.
+    Addresses(Vec<String>),
+    /// Their number, and that of all masters. The addresses do not show which are missing.
+    Count { missing: usize, total: usize },
+    /// `CLUSTER SLOTS` failed with this message, so some may be missing.
+    Unknown(String),
+}
+
+/// Queries one of the masters that have `replied`. Returns `None` if no master is missing, or if none has replied.
+pub(super) async fn fetch(
+    connection: &ManagedConnection,
+    replied: &BTreeSet<&str>,
+) -> Option<MissingMasters> {
+    let query = cmd("CLUSTER").arg("SLOTS").take();
+    let reply = connection.query_at(Some(replied.first()?), query).await;
+    match reply.and_then(|reply| parse_addresses(&reply).ok_or(Failure::UnexpectedReply)) {
+        Ok(masters) => compare(&masters, replied),
+        Err(failure) => Some(MissingMasters::Unknown(failure.to_string())),
+    }
+}
+
+/// Returns the `host:port` of each master in a reply to `CLUSTER SLOTS`. An empty reply, as from a server that has left the
+/// cluster, counts as unreadable.
+fn parse_addresses(reply: &Value) -> Option<BTreeSet<String>> {
+    let address = |range: &Value| match range.as_sequence()?.get(2)?.as_sequence()? {
+        [Value::BulkString(host), Value::Int(port), ..] => {
+            Some(format!("{}:{port}", String::from_utf8_lossy(host)))
+        }
+        [Value::Nil, Value::Int(port), ..] => Some(format!(":{port}")),
+        _ => None,
+    };
+    reply.as_sequence().filter(|ranges| !ranges.is_empty())?.iter().map(address).collect()
+}
+
+fn compare(masters: &BTreeSet<String>, replied: &BTreeSet<&str>) -> Option<MissingMasters> {
+    let total = masters.len();
+    let missing = total.checked_sub(replied.len()).filter(|missing| *missing > 0)?;
+    let unmatched: Vec<_> =
+        masters.iter().filter(|master| !replied.contains(master.as_str())).cloned().collect();
+    let has_host = |address: &String| {
+        address.rsplit_once(':').is_some_and(|(host, _)| !UNKNOWN_HOSTS.contains(&host))
+    };
+    // More unmatched addresses than missing masters include one that has replied under another spelling.
+    Some(if unmatched.len() == missing && unmatched.iter().all(has_host) {
+        MissingMasters::Addresses(unmatched)
+    } else {
+        MissingMasters::Count { missing, total }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::{MissingMasters::*, *};
+
+    /// A reply to `CLUSTER SLOTS` with one range for each of `masters`. Each has a node ID of its own, and a replica.
+    fn slots(masters: &[(Option<&str>, i64)]) -> Value {
+        let text = |text: &str| Value::BulkString(text.into());
+        let server = |host: Option<&str>, port, id: String| {
+            Value::Array(vec![host.map_or(Value::Nil, text), Value::Int(port), text(&id)])
+        };
+        let range = |(slot, &(host, port))| {
+            let master = server(host, port, format!("master{slot}"));
+            let replica = server(Some("replica"), slot, format!("replica{slot}"));
+            Value::Array(vec![Value::Int(slot), Value::Int(slot), master, replica])
+        };
+        Value::Array((0..).zip(masters).map(range).collect())
+    }
+
+    fn missing(masters: &[(Option<&str>, i64)], replied: &[&str]) -> Option<MissingMasters> {
+        compare(&parse_addresses(&slots(masters)).unwrap(), &replied.iter().copied().collect())
+    }
+
+    #[test]
+    fn two_node_ids_at_one_address_count_as_one_master() {
+        assert_eq!(
+            missing(&[(Some("a"), 1), (Some("a"), 1), (Some("b"), 1)], &["a:1", "b:1"]),
+            None
+        );
+    }
+
+    #[test]
+    fn no_master_is_missing_if_as_many_addresses_have_replied() {
+        assert_eq!(missing(&[(None, 1), (Some("b"), 2)], &["a:1", "10.0.0.2:2"]), None);
+        assert_eq!(missing(&[(Some("a"), 1)], &["a:1", "b:1"]), None);
+    }
+
+    #[test]
+    fn missing_masters_are_named_if_all_other_addresses_match() {
+        let found = missing(&[(Some("::1"), 1), (Some("::1"), 2), (Some("b"), 1)], &["::1:1"]);
+        assert_eq!(found, Some(Addresses(vec!["::1:2".to_owned(), "b:1".to_owned()])));
+    }
+
+    #[test]
+    fn missing_masters_are_counted_if_addresses_do_not_identify_them() {
+        for hosts in [
+            [Some("other"), Some("b")],
+            [None, None],
+            [Some("a"), Some("?")],
+            [Some("a"), Some("")],
+        ] {
+            let found = missing(&[(hosts[0], 1), (hosts[1], 2)], &["a:1"]);
+            assert_eq!(found, Some(Count { missing: 1, total: 2 }), "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn parse_addresses_rejects_empty_and_malformed_replies() {
+        let without_port = "*1\r\n*3\r\n:0\r\n:1\r\n*1\r\n$1\r\na\r\n";
+        for reply in ["*0\r\n", "*-1\r\n", "+OK\r\n", "*1\r\n*2\r\n:0\r\n:1\r\n", without_port] {
+            let value = redis::parse_redis_value(reply.as_bytes()).unwrap();
+            assert_eq!(parse_addresses(&value), None, "{reply}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn parse_addresses_returns_each_master_once(masters in vec(("[ab:é]{0,2}", 1..4i64), 1..12)) {
+            let reply = slots(&Vec::from_iter(masters.iter().map(|(host, port)| (Some(&**host), *port))));
+            let addresses = masters.iter().map(|(host, port)| format!("{host}:{port}")).collect();
+            prop_assert_eq!(parse_addresses(&reply), Some(addresses));
+        }
+    }
+}
