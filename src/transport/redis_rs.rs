@@ -22,6 +22,10 @@
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
 //!   (`GatedResolver` in `cluster.rs`).
+//! - A cluster client reconnects to a failed server without end, because `max_connection_attempts` is left unset on purpose.
+//!   With that limit, `list` keeps omitting a master that has restarted, and another Redis at its address can still grant a held
+//!   lock.
+//! - A cluster client sends `INFO` only to the masters to which it has connected (`node/missing_masters.rs`).
 //! - A connection subscribes to its credentials twice (`StreamingAdapter` in `credentials.rs`).
 
 use std::time::Duration;
