@@ -23,7 +23,7 @@ const SUBJECTS: [&str; 8] = [
 pub(super) struct Coverage {
     node: String,
     skipped: Vec<&'static str>,
-    /// The masters of a cluster on which nothing was checked: their addresses, or one entry with their number.
+    /// The masters of a cluster on which nothing was checked: their addresses, or one entry that describes them all.
     skipped_masters: Vec<String>,
 }
 
@@ -38,7 +38,10 @@ impl Coverage {
             Some(MissingMasters::Count { missing, total }) => {
                 vec![format!("{missing} of the {total} masters of {}", node.name)]
             }
-            Some(MissingMasters::Unknown(_)) | None => Vec::new(),
+            Some(MissingMasters::Unknown(_)) => {
+                vec![format!("any unconnected master of {}", node.name)]
+            }
+            None => Vec::new(),
         };
         Self { node: node.name.clone(), skipped: skipped.collect(), skipped_masters }
     }

@@ -84,6 +84,11 @@ async fn preflight_reports_failed_query_of_masters() {
     let finding = &preflight.findings()[3];
     assert!(finding.problem().starts_with("CLUSTER SLOTS: "), "{finding}");
     assert!(finding.advice().contains("+cluster|slots") && !finding.advice().contains("+info"));
+    let summary = preflight.coverage_summary();
+    assert!(
+        summary.starts_with(&format!("checked {} in part\n", cluster.addresses())),
+        "{summary}"
+    );
 }
 
 #[tokio::test]
