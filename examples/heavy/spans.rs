@@ -5,6 +5,7 @@
 //! ./scripts/with-redis 3 cargo run --example spans
 //! ```
 #![allow(clippy::print_stdout, reason = "examples print their progress")]
+#![allow(clippy::disallowed_macros, reason = "an application logs with the macros of `tracing`")]
 
 #[path = "../shared/mod.rs"]
 mod shared;

@@ -47,7 +47,7 @@ examples! {
     fencing_sql: &["writes its draft: 1 row", "wakes up and writes: 0 rows", "report by holder 2"];
     fencing_objects: &["refuses holder 1: 412", "is stale", "report by holder 2"];
     fencing_http: &["wakes up, PUT /report: 412", "without a token, PUT /report: 428"];
-    spans: &["wait{key=", "attempt failed", "lock acquired", "lock renewed", "}: spans: charging the card", "lock released"];
+    spans: &["wait{key=", "}:acquire{key=", "lock acquired", "lock renewed", "}: spans: charging the card", "lock released"];
 }
 
 #[cfg(feature = "metrics")]
