@@ -263,8 +263,8 @@ impl LockManager {
         result.map(LockGuard::new).map_err(|error| error.with_shortened_token(is_token_shortened))
     }
 
-    /// Releases a lock by its key and owner token, for a caller that does not have the guard. The owner's key is deleted on
-    /// every node that replies. If `owner` is a reader of a shared lock, only that reader is released.
+    /// Releases a lock by its key and owner token, for a caller that does not have the guard. If a majority replies, the
+    /// owner's key is deleted on every node that does. If `owner` is a reader of a shared lock, only that reader is released.
     ///
     /// Use this method only once the holder has stopped its work. This manager's guards for the lock are lost before
     /// the release is sent, even if it then fails. A guard in another manager stays valid until its next extend or renewal,

@@ -220,7 +220,7 @@ pub(crate) enum Task {
     ///
     /// warning: locks work, but are slower, tolerate fewer failures, fail for some keys, or can have two holders in some
     /// circumstances, as on a server that evicts keys. The exit code is 0, although the library's Preflight::is_ok is
-    /// false, as it is for a critical finding.
+    /// false, as it is for a critical finding. The exception is master-unchecked, which the library reports as unchecked.
     ///
     /// advice: a setting could be better. The exit code is 0.
     ///
