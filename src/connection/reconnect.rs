@@ -36,6 +36,7 @@ use super::{
     redis_rs_driver,
     request::OutgoingRequest,
     status::Retirement,
+    timeouts::TimeoutExtensions,
     write_buffer::WriteBuffer,
 };
 use crate::{
@@ -334,11 +335,16 @@ impl Shared {
     }
 
     /// Times out waiting requests during a connect, which may take longer than the node timeout. These ticks also show
-    /// that the connect's runtime is running.
+    /// that the connect's runtime is running. After a late tick, the requests get another one, as they would on a connection.
     async fn keep_timing_out_waiting_requests(&self) -> Infallible {
+        let mut extensions = TimeoutExtensions::default();
         loop {
+            let started = Instant::now();
             sleep(self.tick_interval()).await;
-            self.time_out_waiting_requests();
+            let fired_late = started.elapsed() > 2 * self.tick_interval();
+            if !extensions.try_extend(fired_late) {
+                self.time_out_waiting_requests();
+            }
         }
     }
 

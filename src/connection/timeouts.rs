@@ -117,18 +117,35 @@ impl Timeouts {
     }
 }
 
+/// How many times in a row a timeout has been extended. A timer fires late if its thread is blocked or the machine is
+/// overloaded, which is not the node's fault.
+#[derive(Default)]
+pub(super) struct TimeoutExtensions(u32);
+
+impl TimeoutExtensions {
+    /// Records that the timer has fired. Returns whether to extend the timeout instead of failing overdue requests.
+    pub(super) const fn try_extend(&mut self, fired_late: bool) -> bool {
+        let is_extended = fired_late && self.0 < MAX_TIMEOUT_EXTENSIONS;
+        self.0 = if is_extended { self.0 + 1 } else { 0 };
+        is_extended
+    }
+}
+
 /// The driver's single timer for all request timeouts of a connection.
 pub(super) struct RequestTimer {
     sleep: Pin<Box<Sleep>>,
     /// The deadline that `sleep` is set to.
     armed_for: Option<LeaseInstant>,
-    /// How many times in a row the timer fired late, and the timeout was extended for that reason.
-    timeout_extensions: u32,
+    extensions: TimeoutExtensions,
 }
 
 impl RequestTimer {
     pub(super) fn new() -> Self {
-        Self { sleep: Box::pin(sleep(Duration::ZERO)), armed_for: None, timeout_extensions: 0 }
+        Self {
+            sleep: Box::pin(sleep(Duration::ZERO)),
+            armed_for: None,
+            extensions: TimeoutExtensions::default(),
+        }
     }
 
     /// Times out overdue requests, and retires the connection after several consecutive timeouts.
@@ -136,8 +153,7 @@ impl RequestTimer {
     /// The driver must first read all available replies. It must also keep the pipeline locked from this call until it
     /// has stored its waker. Otherwise a sender could set `timer_deadline` in between without waking the driver.
     ///
-    /// If the timer itself fires late, the thread was blocked or the machine is overloaded, which is not the node's
-    /// fault. The node then gets another quarter of the timeout, up to [`MAX_TIMEOUT_EXTENSIONS`] times.
+    /// If the timer itself fires late, the node gets another quarter of the timeout, up to [`MAX_TIMEOUT_EXTENSIONS`] times.
     pub(super) fn check(
         &mut self,
         connection: &Connection,
@@ -155,12 +171,10 @@ impl RequestTimer {
             }
             let now = clock::now();
             let fired_late = now > deadline + timeout / 4;
-            if fired_late && self.timeout_extensions < MAX_TIMEOUT_EXTENSIONS {
-                self.timeout_extensions += 1;
+            if self.extensions.try_extend(fired_late) {
                 pipeline.timeouts.timer_deadline = Some(now + timeout / 4);
                 continue;
             }
-            self.timeout_extensions = 0;
             pipeline.timeouts.timer_deadline =
                 connection.time_out_requests(pipeline, now, deferred);
         }

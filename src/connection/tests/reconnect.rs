@@ -1,8 +1,11 @@
 //! Replacing connections: health checks, back-off, and the reconnect callback.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    iter::repeat_n,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, time::advance};
 
 use super::*;
 use crate::{
@@ -107,6 +110,23 @@ async fn request_waiting_for_connect_fails_after_node_timeout() {
     fixture.managed.shared.send(OutgoingRequest::Query(query.into()), WriteMode::Now);
     let result = timeout(NODE_TIMEOUT * 3 / 4, replies).await;
     assert!(matches!(result, Ok(Ok(Err(Failure::TimedOut(_))))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_tick_extends_timeout_of_waiting_request_three_times() {
+    for (late_ticks, punctual_ticks) in [(1, 1), (4, 0)] {
+        let fixture = fixture(NODE_TIMEOUT).await;
+        let (query, mut replies) = Query::new([query(1)].into(), None);
+        fixture.managed.shared.send(OutgoingRequest::Query(query.into()), WriteMode::Now);
+        sleep(TICK).await;
+        let late = repeat_n(2 * NODE_TIMEOUT, late_ticks);
+        for delay in late.chain(repeat_n(NODE_TIMEOUT / 4, punctual_ticks)) {
+            assert!(replies.try_recv().is_err(), "timed out too early");
+            advance(delay).await;
+            sleep(TICK).await;
+        }
+        assert!(matches!(replies.try_recv(), Ok(Err(Failure::TimedOut(_)))));
+    }
 }
 
 #[tokio::test(start_paused = true)]
