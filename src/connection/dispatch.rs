@@ -215,9 +215,8 @@ impl Connection {
         if let OutgoingRequest::Command(claim_cmd) = &request {
             claim_cmd.claim.cancel_send(self.context.index, claim_cmd.command());
         }
-        // An undo is only useful on its own connection, so it is not sent on another.
-        let is_undo = matches!(&request, OutgoingRequest::Command(claim_cmd) if claim_cmd.is_undo);
-        Some(request).filter(|_| !is_undo)
+        // Dropping the `PING` of a health check fails that check. If it were resent, it would wait for its own check.
+        Some(request).filter(|request| !request.is_bound_to_connection())
     }
 
     /// Handles the result of the redis-rs call for the request with the sequence number `seq`.

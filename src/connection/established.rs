@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use redis::Cmd;
+use redis::cmd;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
@@ -29,7 +29,7 @@ use super::{
     admission::Admission,
     context::NodeContext,
     pipeline::{FailureScope, Pipeline, Retention},
-    request::{ClaimCommand, OutgoingRequest, Query, Replies},
+    request::{ClaimCommand, OutgoingRequest, Purpose, Query, Replies},
     status::{Retirement, next_connection_id},
     write_buffer::WriteBuffer,
 };
@@ -160,9 +160,10 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Sends `cmd` on this particular connection, however long it has been idle. Fails if the connection is retired.
-    pub(super) async fn send_query(&self, cmd: Cmd) -> Replies {
-        let (query, replies) = Query::new(SmallVec::from_elem(cmd, 1), None);
+    /// Sends the `PING` of a health check on this connection. Fails if the connection is retired.
+    pub(super) async fn ping(&self) -> Replies {
+        let (mut query, replies) = Query::new(SmallVec::from_elem(cmd("PING"), 1), None);
+        query.purpose = Purpose::HealthCheck;
         let mut rejected = self.send_all(VecDeque::from([OutgoingRequest::Query(query.into())]));
         if let Some((_, failure)) = rejected.pop() {
             return Err(failure);

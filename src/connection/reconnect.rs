@@ -19,7 +19,6 @@ use std::{
     time::Duration,
 };
 
-use redis::cmd;
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep, timeout},
@@ -527,7 +526,7 @@ impl Connection {
     /// Whether the server replies to a `PING` before it times out, and the connection has not been retired.
     async fn is_alive(&self) -> bool {
         // An error reply also shows that the connection works.
-        self.send_query(cmd("PING")).await.is_ok() && self.is_open()
+        self.ping().await.is_ok() && self.is_open()
     }
 }
 

@@ -60,8 +60,17 @@ pub(super) struct Query {
     /// Whether the reply counts towards a majority, as the reply to a release does. If so, a server that is excluded
     /// from voting must not receive the query.
     pub(super) counts_towards_quorum: bool,
+    pub(super) purpose: Purpose,
     /// `None` once the caller has been sent a result, such as a timeout.
     pub(super) reply_tx: Option<oneshot::Sender<Replies>>,
+}
+
+/// Why a query is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Ordinary,
+    /// The `PING` of a health check.
+    HealthCheck,
 }
 
 /// The server's reply to one command.
@@ -86,6 +95,7 @@ impl Query {
                 key: None,
                 key_with_turn: None,
                 counts_towards_quorum: false,
+                purpose: Purpose::Ordinary,
                 reply_tx: Some(reply_tx),
             },
             reply_rx,
@@ -185,6 +195,14 @@ impl OutgoingRequest {
         match self {
             Self::Command(_) => true,
             Self::Query(query) => query.counts_towards_quorum,
+        }
+    }
+
+    /// Whether the request is only useful on the connection for which it was made.
+    pub(super) fn is_bound_to_connection(&self) -> bool {
+        match self {
+            Self::Command(claim_cmd) => claim_cmd.is_undo,
+            Self::Query(query) => query.purpose != Purpose::Ordinary,
         }
     }
 
