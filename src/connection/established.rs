@@ -1,8 +1,8 @@
 //! An open connection to a node, and the requests that are sent on it.
 //!
 //! **Order.** Sending is synchronous: under the pipeline's mutex, the sender records the command on its claim and
-//! appends it to the queue. Commands therefore reach the server in the order of the calls, on any thread, and a release
-//! never overtakes an acquire that was sent before it.
+//! appends it to the queue. Commands therefore reach the server in the order of the calls to this connection, on any thread,
+//! and a release never overtakes an acquire that was sent before it.
 //!
 //! **Writing.** On a native connection, the sender writes to the socket itself while
 //! few requests are in flight, which saves waking the driver. Under load the sender writes only when enough bytes are
@@ -68,6 +68,9 @@ pub(super) enum SendError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteMode {
     Now,
+    /// Like `Now`, for the release of a dropped guard. If it has to wait for a health check, a copy is written at once.
+    /// The original may then find no key, so no caller must depend on its result.
+    NowOrCopy,
     /// Buffer the command until [`Connection::flush`], to write several at once.
     Later,
 }
@@ -111,7 +114,7 @@ impl Connection {
             return Err(SendError::Idle(request));
         }
         self.enqueue(&mut pipeline, request)?;
-        let waker = if write_mode == WriteMode::Now { pipeline.maybe_flush() } else { None };
+        let waker = if write_mode == WriteMode::Later { None } else { pipeline.maybe_flush() };
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);
         Ok(())
@@ -158,6 +161,16 @@ impl Connection {
         let waker = pipeline.write_or_wake();
         drop(pipeline);
         waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// Writes a copy of `release` if this is a native connection. Any other needs its runtime to write. The copy is not an
+    /// undo, whose failure would count against the release.
+    pub(super) fn write_copy(&self, release: &ClaimCommand) {
+        let is_native = lock(&self.pipeline).buffer.is_some();
+        if is_native {
+            drop(self.post(&release.claim.identity, release.command(), Purpose::ReleaseCopy));
+            self.flush();
+        }
     }
 
     /// Sends the `PING` of a health check on this connection. Fails if the connection is retired.
@@ -304,6 +317,7 @@ impl Connection {
         &self,
         identity: &Identity,
         command: Command,
+        purpose: Purpose,
     ) -> Option<oneshot::Receiver<Replies>> {
         let turn_key = TurnKey::for_command(command, false);
         let pipeline = lock(&self.pipeline);
@@ -314,7 +328,8 @@ impl Connection {
         drop(pipeline);
         let (encoding, request_id) = (Encoding::Eval, RequestId::random());
         let encoded = EncodedCommand { command, identity, encoding, turn_key, route, request_id };
-        let (query, replies) = Query::for_script(&encoded);
+        let (mut query, replies) = Query::for_script(&encoded);
+        query.purpose = purpose;
         let rejected = self.send_all(VecDeque::from([OutgoingRequest::Query(query.into())]));
         rejected.is_empty().then_some(replies)
     }

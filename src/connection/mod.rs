@@ -1,8 +1,9 @@
 //! The connection layer: one ordered, self-reconnecting connection from a manager to each Redis node.
 //!
 //! [`ManagedConnection`] sends commands in the order of the calls, so a release cannot overtake the acquire that it
-//! undoes (safety rule 2 in docs/proofs.md). Sending is synchronous and works on any thread. Each connection has one
-//! task, its *driver*, which reads replies and detects timeouts.
+//! undoes (safety rule 2 in docs/proofs.md). Only posted commands and the copy of a dropped guard's release overtake the
+//! requests that wait for a health check (see [`reconnect`]). Sending is synchronous and works on any thread. Each
+//! connection has one task, its *driver*, which reads replies and detects timeouts.
 //!
 //! A lock command is usually sent for a [claim](crate::claim), on which the driver records the reply. Every other
 //! request is a *query*, whose replies are returned to the caller. A *native* connection is one whose socket this crate
@@ -95,7 +96,7 @@ use self::{
     established::{SendError, WriteMode},
     quarantine::RestartTracker,
     reconnect::{ConnectionState, Phase, Routing},
-    request::{ClaimCommand, OutgoingRequest, Query, Replies},
+    request::{ClaimCommand, OutgoingRequest, Purpose, Query, Replies},
 };
 use crate::{
     claim::{
@@ -283,7 +284,7 @@ impl ManagedConnection {
         command: Command,
     ) -> Option<BoxFuture<'static, ()>> {
         let connection = lock(&self.shared.state).current_connection()?.clone();
-        Some(connection.post(identity, command)?.map(drop).boxed())
+        Some(connection.post(identity, command, Purpose::Ordinary)?.map(drop).boxed())
     }
 
     /// Sends `cmds` as one batch and returns their replies. The node timeout includes any time spent connecting.
@@ -327,7 +328,7 @@ impl Shared {
     /// Enqueues `request` behind all earlier requests: on the current connection, or in the queue for the next one.
     fn send(self: &Arc<Self>, mut request: OutgoingRequest, write_mode: WriteMode) {
         loop {
-            let routing = lock(&self.state).route(request);
+            let routing = lock(&self.state).route(request, write_mode);
             let (connection, routed) = match routing {
                 Routing::Ready(connection, request) => (connection, request),
                 Routing::Queued => return self.ensure_standby(self.background.runtime()),
@@ -349,7 +350,8 @@ impl Shared {
                     request
                 }
                 Err(SendError::Idle(request)) => {
-                    let check = lock(&self.state).start_health_check(connection, request);
+                    let check =
+                        lock(&self.state).start_health_check(connection, request, write_mode);
                     match check {
                         Ok(connect_attempt) => return self.connect(connect_attempt),
                         Err(request) => request,

@@ -1,7 +1,9 @@
 //! The state machine of a managed connection: connecting, backing off after failures, checking an idle connection, and
 //! keeping retired connections for their undos.
 //!
-//! A *health check* is a `PING` on a connection that has been idle.
+//! A *health check* is a `PING` on a connection that has been idle. Requests wait for it, and it needs a runtime. But a
+//! program may exit or block its thread right after it drops a guard. So a *copy* of that guard's release is written on the
+//! idle connection at once, while the original waits in case that connection is dead.
 //!
 //! A connection is retired when it breaks, after several consecutive timeouts, when a reply does not match its request,
 //! or when a single server replies that it is demoted or that the login is gone (see [`dispatch`](super::dispatch)). The
@@ -29,7 +31,7 @@ use super::{
     admission::Admission,
     connect_task::{ConnectId, ConnectTasks},
     context::DownReason,
-    established::Connection,
+    established::{Connection, WriteMode},
     native_driver,
     pipeline::Retention,
     redis_rs_driver,
@@ -52,6 +54,9 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// How many retired connections of a node are kept for their undos. Beyond that, the oldest is closed.
 pub(super) const MAX_RETIRED_CONNECTIONS: usize = 8;
+
+/// Only this many requests at the front of the queue for a health check can get a copy.
+pub(super) const MAX_RELEASE_COPIES: usize = 8;
 
 /// How long a health check may take before a second connection is opened in parallel. A quarter of the node timeout is
 /// used if that is shorter, which leaves time to connect and send the request. The same limit applies to the other
@@ -81,8 +86,8 @@ pub(super) enum Phase {
         cause: Failure,
         is_overdue: bool,
     },
-    /// The connection was idle for too long. Requests wait until it passes a health check or is replaced. Only commands
-    /// that are posted, which no release depends on, are sent meanwhile.
+    /// The connection was idle for too long. Requests wait until it passes a health check or is replaced. Only posted
+    /// commands, which no release depends on, and copies of releases are sent meanwhile.
     Checking(Arc<Connection>),
 }
 
@@ -142,7 +147,7 @@ impl ConnectionState {
     ///
     /// The first request that finds the node down starts a connect and waits for it. Later requests wait too, because the
     /// node may have returned. Once the connect is overdue, they fail at once.
-    pub(super) fn route(&mut self, request: OutgoingRequest) -> Routing {
+    pub(super) fn route(&mut self, request: OutgoingRequest, write_mode: WriteMode) -> Routing {
         debug_assert!(
             self.waiting_requests.is_empty() || self.is_connecting(),
             "requests wait only during a connect or health check, or they could be overtaken"
@@ -154,14 +159,14 @@ impl ConnectionState {
                 return Routing::Rejected(request, cause.clone());
             }
             Phase::Checking(_) | Phase::Connecting { .. } => {
-                self.waiting_requests.push_back(request);
+                self.enqueue(request, write_mode);
                 return Routing::Queued;
             }
             Phase::Down(_) => {}
         }
         match self.start_reconnect() {
             Ok(connect_attempt) => {
-                self.waiting_requests.push_back(request);
+                self.enqueue(request, write_mode);
                 Routing::Connect(connect_attempt)
             }
             Err(cause) => Routing::Rejected(request, cause),
@@ -174,17 +179,33 @@ impl ConnectionState {
         &mut self,
         idle_connection: Arc<Connection>,
         request: OutgoingRequest,
+        write_mode: WriteMode,
     ) -> Result<ConnectAttempt, OutgoingRequest> {
         match &self.phase {
             Phase::Up(current) if Arc::ptr_eq(current, &idle_connection) => {}
             _ => return Err(request),
         }
-        self.waiting_requests.push_back(request);
         self.phase = Phase::Checking(idle_connection.clone());
+        self.enqueue(request, write_mode);
         Ok(ConnectAttempt {
             failure_count: idle_connection.failure_count(),
             idle_connection: Some(idle_connection),
         })
+    }
+
+    /// Queues `request` until the connect or health check has finished, and writes its copy if it needs one.
+    fn enqueue(&mut self, request: OutgoingRequest, write_mode: WriteMode) {
+        let mut waiting_keys = self.waiting_requests.iter().filter_map(OutgoingRequest::key);
+        if write_mode == WriteMode::NowOrCopy
+            && let Phase::Checking(connection) = &self.phase
+            && let Some(release) = request.as_release()
+            && self.waiting_requests.len() < MAX_RELEASE_COPIES
+            // A copy that overtook another guard's `complete` would delete the key before it is marked.
+            && waiting_keys.all(|key| key.name != release.claim.identity.key.name)
+        {
+            connection.write_copy(release);
+        }
+        self.waiting_requests.push_back(request);
     }
 
     /// Whether a connect or health check is in progress.
@@ -403,8 +424,9 @@ impl Shared {
     /// Runs a health check on `idle_connection`. Opens a new connection if there is none to check or the check fails.
     ///
     /// If the check is slow, a new connection is opened in parallel, and whichever is ready first is used. A server
-    /// that is merely slow thus keeps its connection, and a dead connection costs only part of the node timeout. No
-    /// command of a claim is sent until the choice is made, so those cannot be reordered across the two connections.
+    /// that is merely slow thus keeps its connection, and a dead connection costs only part of the node timeout. The
+    /// waiting requests are sent only after that choice, so they cannot be reordered across the two connections. The copy of
+    /// a release can arrive after them, which is harmless (safety rule 2 in docs/proofs.md).
     async fn check_or_open(
         self: &Arc<Self>,
         id: ConnectId,

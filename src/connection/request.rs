@@ -71,6 +71,8 @@ pub(super) enum Purpose {
     Ordinary,
     /// The `PING` of a health check.
     HealthCheck,
+    /// The copy of a release that waits for a health check.
+    ReleaseCopy,
 }
 
 /// The server's reply to one command.
@@ -204,6 +206,10 @@ impl OutgoingRequest {
             Self::Command(claim_cmd) => claim_cmd.is_undo,
             Self::Query(query) => query.purpose != Purpose::Ordinary,
         }
+    }
+
+    pub(super) fn is_release_copy(&self) -> bool {
+        matches!(self, Self::Query(query) if query.purpose == Purpose::ReleaseCopy)
     }
 
     /// Returns the claim if the request is an acquire or heal, which may create a key that needs an undo.

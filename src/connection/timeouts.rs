@@ -98,7 +98,10 @@ impl Timeouts {
             return NextTimeout::At(timeout_start + timeout);
         }
         let sent_at = pending.request.sent_at();
-        if self.last_timeout_sent_at.replace(sent_at) != Some(sent_at) {
+        // Copies are sent before the connection is known to work, so their timeouts show nothing about the node.
+        if !pending.request.is_release_copy()
+            && self.last_timeout_sent_at.replace(sent_at) != Some(sent_at)
+        {
             self.consecutive_timeouts += 1;
         }
         queue.time_out_oldest_awaited().map_or(NextTimeout::Idle, NextTimeout::TimedOut)

@@ -106,7 +106,7 @@ impl Node {
 
 impl NodeClient {
     /// Sends a command for `claim`. The outcome is recorded on the claim. Commands reach the node in the order of the
-    /// calls to this method.
+    /// calls to this method, except for the copy of [`WriteMode::NowOrCopy`].
     pub(crate) fn send(&self, claim: &Arc<Claim>, request: Request, write_mode: WriteMode) {
         match &self.backend {
             Backend::Redis(connection, _) => connection.send(claim.clone(), request, write_mode),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redlatch::deadpool_redis::Config;
 use redlatch::{LockManager, LockManagerBuilder, Node, OwnerToken};
 use tokio::runtime::Builder;
 
@@ -31,8 +32,8 @@ impl Fixture {
     pub(crate) fn builder(&self) -> LockManagerBuilder {
         let builder = match self {
             Self::Servers(servers) => match servers.as_slice() {
-                [only] => LockManager::single(only.url()),
-                several => LockManager::quorum(several.iter().map(Server::url)),
+                [only] => LockManager::single(test_node(only.url())),
+                several => LockManager::quorum(several.iter().map(Server::url).map(test_node)),
             },
             Self::Memory(nodes) => match nodes.as_slice() {
                 [only] => LockManager::single(only.clone()),
@@ -45,7 +46,8 @@ impl Fixture {
     /// Starts a fault-injecting proxy in front of each server, and returns a builder that connects through them.
     pub(crate) fn proxied(&self) -> (Vec<Proxy>, LockManagerBuilder) {
         let proxies: Vec<_> = self.servers().iter().map(Proxy::start).collect();
-        let builder = with_test_defaults(LockManager::quorum(proxies.iter().map(Proxy::url)));
+        let nodes = proxies.iter().map(Proxy::url).map(test_node);
+        let builder = with_test_defaults(LockManager::quorum(nodes));
         (proxies, builder)
     }
 
@@ -188,6 +190,22 @@ impl Fixture {
     }
 }
 
+/// Whether `REDLATCH_TEST_POOLS` is 1, so that the fixtures connect through pools.
+pub(crate) fn uses_pools() -> bool {
+    std::env::var_os("REDLATCH_TEST_POOLS").is_some_and(|value| value == "1")
+}
+
+/// A node that receives notices: a pool if [`uses_pools`] is true, and otherwise one with a native connection.
+pub(crate) fn test_node(url: String) -> Node {
+    let node = if uses_pools() { pool_node(&url).with_notices(url) } else { Node::open(url) };
+    node.expect("the URL is valid")
+}
+
+/// A node from a pool with default settings. It receives no notices.
+pub(crate) fn pool_node(url: &str) -> Node {
+    Config::from_url(url).create_pool(None).expect("the URL is valid").into()
+}
+
 fn with_test_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
     let timeout = Duration::from_secs(10);
     builder.node_timeout(timeout).release_timeout(timeout).ttl(LONG_TTL)
@@ -203,7 +221,9 @@ pub(crate) async fn manager_with_slow_node(
 ) -> (LockManager, Proxy) {
     let slow = Proxy::start(&fixture.servers()[2]);
     let urls = [fixture.servers()[0].url(), fixture.servers()[1].url(), slow.url()];
-    let builder = LockManager::quorum(urls).node_timeout(MAX_WAIT).release_timeout(MAX_WAIT * 2);
+    let builder = LockManager::quorum(urls.map(test_node))
+        .node_timeout(MAX_WAIT)
+        .release_timeout(MAX_WAIT * 2);
     let manager = builder.build().unwrap();
     drop(manager.ping().await);
     slow.delay_replies(delay);

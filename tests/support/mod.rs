@@ -21,7 +21,7 @@ mod wait;
 
 pub(crate) use error_chain::{all_error_text, error_messages};
 pub(crate) use events::{Events, RecordedEvent};
-pub(crate) use fixture::{Fixture, manager_with_slow_node};
+pub(crate) use fixture::{Fixture, manager_with_slow_node, pool_node, test_node, uses_pools};
 pub(crate) use monitor::Monitor;
 pub(crate) use no_runtime::block_on_without_runtime;
 pub(crate) use notices::{

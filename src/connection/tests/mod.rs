@@ -5,6 +5,7 @@ mod dispatch;
 mod mismatch;
 mod reconnect;
 mod redis_rs_driver;
+mod release_copies;
 mod timeouts;
 mod writing;
 
@@ -72,7 +73,11 @@ fn claim() -> Arc<Claim> {
 }
 
 fn claim_on(node_count: usize) -> Arc<Claim> {
-    let key = Arc::new(Key::new("", "k".to_owned(), FencingConfig { retention: None }).unwrap());
+    claim_for("k", node_count)
+}
+
+fn claim_for(key: &str, node_count: usize) -> Arc<Claim> {
+    let key = Arc::new(Key::new("", key.to_owned(), FencingConfig { retention: None }).unwrap());
     let identity = Identity { key, owner: OwnerToken::random(), attempt_id: AttemptId::EMPTY };
     let claim = Claim::new(
         1,
@@ -279,7 +284,7 @@ async fn connection_stays_current_during_health_check() {
     let mut state = ConnectionState::new();
     assert!(!state.is_current(connection.connection_id));
     state.phase = Phase::Up(connection.clone());
-    assert!(state.start_health_check(connection.clone(), query_request()).is_ok());
+    assert!(state.start_health_check(connection.clone(), query_request(), WriteMode::Now).is_ok());
     assert!(
         state.is_current(connection.connection_id) && !state.is_current(ConnectionId::default())
     );

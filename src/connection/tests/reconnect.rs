@@ -165,7 +165,7 @@ fn close_reaches_current_and_unbroken_retired_connections() {
     }
     state.phase = Phase::Up(current.clone());
     assert!(
-        state.start_health_check(old.clone(), query_request()).is_err(),
+        state.start_health_check(old.clone(), query_request(), WriteMode::Now).is_err(),
         "another thread has replaced it"
     );
     state.close();

@@ -23,6 +23,7 @@ use std::{
 use super::{ClaimIndex, Registry};
 use crate::{
     claim::{Claim, ClaimState, command::Identity},
+    connection::established::WriteMode,
     rt::lock,
     types::{attempt_id::AttemptId, token::OwnerToken},
 };
@@ -94,7 +95,7 @@ impl Registry {
     fn unblock_claims(&self, identity: &Identity) {
         let mut claims = self.claims_for_lock(identity);
         claims.retain(|claim| claim.update(|state, _| state.unblock_release()));
-        claims.iter().for_each(|claim| self.release(claim));
+        claims.iter().for_each(|claim| self.release(claim, WriteMode::Now));
     }
 
     fn claims_for_lock(&self, identity: &Identity) -> Vec<Arc<Claim>> {

@@ -37,14 +37,14 @@ const MAX_RETRIES_PER_PASS: usize = 256;
 
 impl Registry {
     /// Sends a release to every node that may hold the key of a withdrawn claim. If there is none, settles the claim.
-    pub(crate) fn release(&self, claim: &Arc<Claim>) {
+    pub(crate) fn release(&self, claim: &Arc<Claim>, write_mode: WriteMode) {
         let (round, nodes) = claim.update(|state, _| state.begin_release_round());
         if nodes.is_empty() {
             return self.settle(claim);
         }
         let request = Request { command: claim.release_command(), round, sent_at: clock::now() };
         for node in nodes {
-            self.quorum.client(node).send(claim, request, WriteMode::Now);
+            self.quorum.client(node).send(claim, request, write_mode);
         }
         // Commands are ordered, so the next waiter can send its acquire without waiting for the replies.
         if claim.read(ClaimState::release_tries) == 1 {
@@ -124,7 +124,7 @@ impl Registry {
         for _ in 0..MAX_RETRIES_PER_PASS {
             let Some((claim, is_current)) = lock(&self.state).retries.pop_due(now) else { return };
             if is_current {
-                self.release(&claim);
+                self.release(&claim, WriteMode::Now);
             }
         }
     }

@@ -6,7 +6,7 @@ use std::{future::Future, time::Duration};
 use redlatch::{LockManager, LockManagerBuilder};
 
 use crate::support::{
-    Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs,
+    Events, Proxy, Server, advance_clock, eventually, millis, poll_times, secs, test_node,
     wait_until_all_reply, with_timeout,
 };
 
@@ -27,7 +27,7 @@ impl ProxiedServers {
     }
 
     fn builder(&self) -> LockManagerBuilder {
-        LockManager::quorum(self.proxies.iter().map(Proxy::url))
+        LockManager::quorum(self.proxies.iter().map(Proxy::url).map(test_node))
     }
 
     /// Returns a connected manager, with a node timeout long enough for a loaded machine.
@@ -169,14 +169,19 @@ async fn drop_releases_after_idle_period(fixture: ProxiedServers) {
     fixture.wait_until_empty().await;
 }
 
-/// The release waits for the health check, and an acquire that is sent meanwhile must not overtake it.
+/// The release waits for the health check, and an acquire that is sent meanwhile must not overtake it. The copy of a
+/// drop's release would hide that, so every other round cancels an explicit release instead.
 async fn lock_dropped_after_idle_period_can_be_reacquired_immediately(fixture: ProxiedServers) {
     let manager = fixture.manager().await;
-    for _ in 0..20 {
+    for round in 0..20 {
         let guard = with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap();
         wait_for_replies(&manager).await;
         advance_clock(IDLE).await;
-        drop(guard);
+        if round % 2 == 0 {
+            drop(guard);
+        } else {
+            assert!(poll_times(1, guard.release()).await.is_none());
+        }
         drop(with_timeout(manager.lock("k").ttl(secs(3600)).try_acquire()).await.unwrap());
     }
 }

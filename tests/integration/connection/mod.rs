@@ -6,6 +6,7 @@ mod bad_node;
 mod closed;
 mod diagnosis;
 mod half_open;
+mod health_check;
 mod lost_login;
 mod nodes;
 #[cfg(target_os = "linux")]

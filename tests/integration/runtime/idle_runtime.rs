@@ -71,14 +71,16 @@ fn manager_on_running_runtime(fixture: &Fixture) -> (LockManager, Runtime, LockG
     (manager, main, guard)
 }
 
+/// A drop would not test the standby, because the copy of its release does not wait for the health check.
 #[test]
-fn lock_dropped_behind_health_check_of_idle_runtime_is_released() {
+fn release_behind_health_check_of_idle_runtime_is_sent() {
     let fixture = Fixture::with_servers(1);
     let (manager, main, leader) = manager_on_running_runtime(&fixture);
     let side = runtime();
     side.block_on(async {
-        let _guard = manager.lock("job").await.unwrap();
+        let guard = manager.lock("job").await.unwrap();
         sleep(millis(5_200)).await;
+        assert!(poll_times(1, guard.release()).await.is_none());
     });
     let server = &fixture.servers()[0];
     main.block_on(eventually("the lock is released", async || server.get("job").is_none()));
