@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::support::{
     Events, Fixture, Proxy, Record, Server, Trace, eventually, everywhere, millis, on_servers,
-    secs, wait_until_all_reply, with_timeout,
+    secs, uses_pools, wait_until_all_reply, with_timeout,
 };
 
 everywhere!(
@@ -593,7 +593,9 @@ async fn loss_warning_includes_last_renewal_error(fixture: Fixture) {
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
     let cause = &warning.fields["cause"];
     assert!(fixture.servers().iter().any(|server| cause.contains(&server.name())), "{cause}");
-    assert!(cause.contains("no answer within 100ms"), "{cause}");
+    // The last error may also be that of the pool's own connect timeout.
+    let is_pool_timeout = uses_pools() && cause.contains("timed out");
+    assert!(cause.contains("no answer within 100ms") || is_pool_timeout, "{cause}");
 }
 
 async fn every_event_has_key_or_node_field(fixture: Fixture) {

@@ -8,7 +8,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, millis, on_servers, with_timeout,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, millis, on_servers, uses_pools,
+    with_timeout,
 };
 
 on_servers!(free_permits_are_acquired_concurrently);
@@ -16,6 +17,8 @@ on_servers!(free_permits_are_acquired_concurrently);
 /// Replies are held back until every task has sent its acquire, which requires the acquires to run concurrently.
 async fn free_permits_are_acquired_concurrently(fixture: Fixture) {
     const TASKS: u64 = 40;
+    const POOL_MAX_IN_FLIGHT: u64 = 32;
+    let in_flight = if uses_pools() { POOL_MAX_IN_FLIGHT } else { TASKS };
     fixture.preload_scripts().await;
     let (proxies, builder) = fixture.proxied();
     let manager = builder.node_timeout(MAX_WAIT * 2).build().unwrap();
@@ -31,7 +34,7 @@ async fn free_permits_are_acquired_concurrently(fixture: Fixture) {
             .servers()
             .iter()
             .zip(&before)
-            .all(|(server, before)| server.script_calls() - before >= TASKS)
+            .all(|(server, before)| server.script_calls() - before >= in_flight)
     })
     .await;
     proxies.iter().for_each(Proxy::heal);

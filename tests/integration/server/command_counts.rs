@@ -4,7 +4,7 @@ use redlatch::{Error, LockGuard, LockManager, OwnerToken};
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    Events, Fixture, Monitor, Server, eventually, millis, on_servers, poll_times, secs,
+    Events, Fixture, Monitor, Server, eventually, millis, on_servers, poll_times, secs, uses_pools,
     with_timeout,
 };
 
@@ -372,8 +372,13 @@ async fn cleanup_of_cancelled_unrefused_attempt_publishes() {
     let fixture = Fixture::with_servers(3);
     let manager = warm(&fixture).await;
     for n in 0..20 {
-        let request = manager.lock(format!("k{n}")).ttl(secs(600));
-        assert!(poll_times(1, request.try_acquire()).await.is_none(), "one poll is too few");
+        let key = format!("k{n}");
+        let mut attempt = Box::pin(manager.lock(&key).ttl(secs(600)).try_acquire());
+        assert!(poll_times(1, &mut attempt).await.is_none(), "one poll is too few");
+        if uses_pools() {
+            // A pool's acquire is not sent at all if it is cancelled before the driver runs.
+            fixture.wait_until_set(&key).await;
+        }
     }
     assert_eq!(with_timeout(manager.close()).await, 0);
     eventually("nothing is left", async || fixture.lock_keys().is_empty()).await;

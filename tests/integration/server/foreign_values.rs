@@ -2,7 +2,9 @@
 
 use redlatch::{Error, OwnerToken};
 
-use crate::support::{Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
+use crate::support::{
+    Fixture, Server, eventually, millis, on_servers, secs, uses_pools, with_timeout,
+};
 
 on_servers!(
     binary_value_counts_as_held,
@@ -54,7 +56,13 @@ async fn value_over_reply_limit_counts_as_held_but_cannot_be_inspected(fixture: 
     let oversized = "x".repeat((16 << 20) + 1);
     command(&fixture, &["SET", "k", &oversized, "PX", "600000"]);
     assert_held(&fixture).await;
-    let error = fixture.manager().inspect("k").await.unwrap_err();
+    let status = fixture.manager().inspect("k").await;
+    if uses_pools() {
+        // redis-rs has no limit on the size of a reply.
+        assert_eq!(status.unwrap().owner_token().unwrap().as_str().len(), oversized.len());
+        return;
+    }
+    let error = status.unwrap_err();
     let message = format!("{error} {:?}", error.node_errors());
     assert!(message.contains("larger than 16 MiB"), "{message}");
     // The oversized reply closed the connection, and the next connection works.
