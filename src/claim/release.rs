@@ -6,7 +6,8 @@
 //! 2. If the nodes in `NotOurs` and `NotNeeded` make that impossible, it is `NotHeld`.
 //! 3. If a majority has replied or cannot have the key, and the others have failed, it is `Ok` if the lock was valid at
 //!    its withdrawal, and `NotHeld` otherwise. This does not apply to a release that leaves the key under a mark.
-//! 4. If nothing is decided within `release_timeout`, it is `Unavailable`, and the background task keeps retrying.
+//! 4. If nothing is decided within `release_timeout`, `ClaimGuard::release` returns `Unavailable` if the lock was valid at
+//!    its withdrawal, and `NotHeld` otherwise. The background task keeps retrying while a node may have the key.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -154,6 +155,11 @@ impl ClaimState {
             }
             _ => ReleaseStep::Settle { is_confirmed },
         }
+    }
+
+    /// Whether the lock was valid when its release began.
+    pub(crate) fn was_valid_at_release(&self) -> bool {
+        self.release.as_ref().is_some_and(|release| release.was_valid)
     }
 
     /// The number of release rounds so far.

@@ -424,7 +424,8 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken by another owner, so the work
-    /// was not protected to its end. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time.
+    /// was not protected to its end. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time,
+    /// and the guard was still valid when the release began.
     /// [`Error::Config`](crate::Error::Config) outside a tokio runtime, where this method cannot wait for replies; the
     /// lock is then released in the background.
     ///

@@ -5,7 +5,8 @@ use redlatch::{Error, LockManager, LockRequest, Result};
 use tokio::task::JoinHandle;
 
 use crate::support::{
-    Fixture, Proxy, Server, eventually, everywhere, millis, on_servers, secs, with_timeout,
+    Fixture, Proxy, Server, advance_clock, eventually, everywhere, millis, on_servers, secs,
+    wait_until_all_reply, with_timeout,
 };
 
 everywhere!(
@@ -20,6 +21,7 @@ on_servers!(
     release_deletes_key_on_every_server,
     release_keeps_foreign_key_and_its_ttl,
     release_of_expired_lock_returns_not_held,
+    release_of_expired_lock_in_outage_returns_not_held,
     release_returns_unavailable_after_release_timeout,
     timed_out_release_continues_in_background,
     release_survives_broken_connection,
@@ -38,6 +40,22 @@ async fn release_frees_lock(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     guard.release().await.unwrap();
     let _guard = fixture.manager().lock("k").try_acquire().await.unwrap();
+}
+
+async fn release_of_expired_lock_in_outage_returns_not_held(fixture: Fixture) {
+    let manager = fixture.builder().ttl(secs(60)).release_timeout(millis(100)).build().unwrap();
+    let (plain, job) = (manager.lock("plain").await.unwrap(), manager.lock("job").await.unwrap());
+    let set = manager.lock_all(["a", "b"]).await.unwrap();
+    let valid = manager.lock("valid").ttl(secs(600)).await.unwrap();
+    wait_until_all_reply(&manager).await;
+    fixture.servers().iter().for_each(Server::pause);
+    advance_clock(secs(60)).await;
+    for result in [plain.release().await, job.complete(secs(60)).await, set.release().await] {
+        assert!(matches!(result, Err(Error::NotHeld { .. })), "{result:?}");
+    }
+    // This lock expires only after its release has begun.
+    let (result, ()) = tokio::join!(biased; valid.release(), advance_clock(secs(600)));
+    assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
 }
 
 async fn release_of_deleted_key_returns_not_held(fixture: Fixture) {
