@@ -46,9 +46,10 @@ end
 
 local value, fence = redis.pcall('GET', lock_key), redis.pcall('GET', fence_key) or MISSING_FENCE
 if type(value) == 'table' then
-  -- A key of another type is not a lock.
-  if mode == 'release' and string.find(value.err, '^WRONGTYPE') then return {request_id, NOT_OURS, 0} end
-  return value
+  if mode == 'acquire' or not string.find(value.err, '^WRONGTYPE') then return value end
+  -- A key of another type has replaced the lock.
+  if mode == 'release' then return {request_id, NOT_OURS, 0} end
+  return {request_id, FOREIGN, redis.call('PTTL', lock_key), 'type'}
 end
 if type(fence) == 'table' then
   if mode ~= 'release' then return fence end

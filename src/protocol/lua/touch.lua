@@ -17,7 +17,7 @@
 --   {request ID, GONE}                            there is no lock
 --   {request ID, ATTEMPT_ENDED}                   this attempt has already been released
 
-local RESTORED, OURS, GONE, ATTEMPT_ENDED = 1, 2, -1, -2
+local RESTORED, OURS, FOREIGN, GONE, ATTEMPT_ENDED = 1, 2, 9, -1, -2
 -- See acquire.lua.
 local FENCE_PATTERN = '^(%d+) (%x*)([hx]?) ?$'
 local MISSING_FENCE, TURN_FLAG_PATTERN = '0', '^(0)%d'
@@ -44,7 +44,12 @@ if not counter or math.max(counter, token) > MAX_TOKEN then
   return redis.error_reply('ERR the fencing counter holds no usable number')
 end
 
-local value = redis.call('GET', lock_key)
+local value = redis.pcall('GET', lock_key)
+if type(value) == 'table' then
+  if not string.find(value.err, '^WRONGTYPE') then return value end
+  -- A key of another type has replaced the lock.
+  return {request_id, FOREIGN, redis.call('PTTL', lock_key), 'type'}
+end
 if value == owner and id == attempt_id then
   local pttl = redis.call('PTTL', lock_key)
   if mode == 'adopt' and counter ~= token then return {request_id, OURS, counter, pttl} end

@@ -1,9 +1,10 @@
 //! Unexpected values that other clients left in Redis. They must never cause a panic or be mistaken for our own lock.
 
-use redlatch::{Error, OwnerToken};
+use redlatch::{Error, LockManager, LockRequest, LossReason, OwnerToken};
 
 use crate::support::{
-    Fixture, Server, eventually, millis, on_servers, secs, uses_pools, with_timeout,
+    Fixture, Server, all_error_text, eventually, millis, on_servers, secs, uses_pools,
+    wait_until_all_reply, with_timeout,
 };
 
 on_servers!(
@@ -93,21 +94,51 @@ async fn key_of_wrong_type_cannot_be_inspected(fixture: Fixture) {
 }
 
 async fn key_replaced_by_wrong_type_is_not_extended(fixture: Fixture) {
-    let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
-    replace_with_list(&fixture).await;
-    let error = with_timeout(guard.try_extend(secs(900))).await.unwrap_err();
-    assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_list(&fixture);
+    let manager = fixture.manager();
+    for request in requests_of_each_kind(&manager) {
+        let guard = request.clone().await.unwrap();
+        replace_with_list(fixture.servers()).await;
+        let error = with_timeout(guard.extend(secs(900))).await.unwrap_err();
+        assert!(error.is_not_held(), "{error:?}");
+        assert_eq!(with_timeout(guard.lost()).await, LossReason::Taken);
+        drop(guard);
+        let error = with_timeout(request.acquire()).await.unwrap_err();
+        assert!(all_error_text(&error).contains("WRONGTYPE"), "{error:?}");
+        assert_still_list(fixture.servers());
+        wait_until_all_reply(&manager).await;
+        command(&fixture, &["DEL", "k"]);
+    }
+}
+
+#[tokio::test]
+async fn lock_is_kept_when_key_of_minority_has_wrong_type() {
+    let fixture = Fixture::with_servers(3);
+    let (manager, minority) = (fixture.manager(), &fixture.servers()[..1]);
+    for request in requests_of_each_kind(&manager) {
+        let guard = request.await.unwrap();
+        fixture.wait_for_all_votes(&manager, "k").await;
+        replace_with_list(minority).await;
+        with_timeout(guard.extend(secs(900))).await.unwrap();
+        guard.release().await.unwrap();
+        wait_until_all_reply(&manager).await;
+        assert_still_list(minority);
+        minority[0].del("k");
+    }
+}
+
+fn requests_of_each_kind(manager: &LockManager) -> [LockRequest; 4] {
+    let (request, owner) = (|| manager.lock("k"), OwnerToken::new("me").unwrap());
+    [request(), request().shared(), request().unfenced(), request().owner(owner)]
 }
 
 async fn key_replaced_by_wrong_type_is_not_deleted(fixture: Fixture) {
     let builder = fixture.builder().release_timeout(millis(300));
     let manager = builder.build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
-    replace_with_list(&fixture).await;
+    replace_with_list(fixture.servers()).await;
     let error = with_timeout(guard.release()).await.unwrap_err();
     assert!(error.is_unavailable() || error.is_not_held(), "{error:?}");
-    assert_still_list(&fixture);
+    assert_still_list(fixture.servers());
 }
 
 async fn own_key_without_expiry_is_released(fixture: Fixture) {
@@ -185,18 +216,19 @@ fn binary_lock(fixture: &Fixture) {
     command(fixture, &["EVAL", set, "1", "k"]);
 }
 
-async fn replace_with_list(fixture: &Fixture) {
+async fn replace_with_list(servers: &[Server]) {
     eventually("every server has the key", async || {
-        fixture.lock_keys().len() == fixture.servers().len()
+        servers.iter().all(|server| server.get("k").is_some())
     })
     .await;
-    command(fixture, &["DEL", "k"]);
-    command(fixture, &["RPUSH", "k", "a list"]);
+    let replace = "redis.call('DEL', 'k') redis.call('RPUSH', 'k', 'a list')";
+    servers.iter().for_each(|server| drop(server.command(&["EVAL", replace, "1", "k"])));
 }
 
-fn assert_still_list(fixture: &Fixture) {
-    for server in fixture.servers() {
-        assert_eq!(server.query::<String>(&["TYPE", "k"]), "list");
+fn assert_still_list(servers: &[Server]) {
+    for server in servers {
+        assert_eq!(server.query::<Vec<String>>(&["LRANGE", "k", "0", "-1"]), ["a list"]);
+        assert_eq!(server.pttl("k"), None);
     }
 }
 
