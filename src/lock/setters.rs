@@ -46,6 +46,9 @@ macro_rules! setters {
         /// may exceed the timeout by up to 100 ms. A timeout of zero means not to wait for a holder, as in
         /// [`try_acquire`](Self::try_acquire). Only the node timeout then limits the time.
         ///
+        /// A waiter that [polls](crate::Retry#when-the-delays-apply) makes an attempt about 20 ms and two round trips before
+        /// the timeout. It can miss a release after that.
+        ///
         /// The timeout also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
         ///
         /// ```

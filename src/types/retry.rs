@@ -30,7 +30,10 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// every 2 seconds in case a notice was lost. It uses its own back-off during an outage, while it competes with
 /// other processes for a lock that has just become free, and while it is next in line behind readers on a quorum.
 ///
-/// With `max_retries`, the waiter does the same, and also makes an attempt at the end of each delay. Only those attempts
+/// A waiter that follows these delays also makes an attempt shortly before its [wait
+/// timeout](crate::LockRequest::wait_timeout) ends. That attempt does not count towards `max_retries`.
+///
+/// With `max_retries`, every waiter also makes an attempt at the end of each delay. Only those attempts
 /// count as retries, also in errors and metrics. So on a lock that stays busy, the request lasts for the sum of its
 /// delays, plus the time of its attempts, once it is the first of its manager's waiters. Behind a holder of the
 /// same manager, the delays begin only after up to 1.8 s. The [outage
