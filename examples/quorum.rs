@@ -38,6 +38,8 @@ async fn main() -> Result<()> {
 
 fn manager(nodes: Vec<Node>) -> Result<LockManager> {
     LockManager::quorum(nodes)
+        // `acquire` waits at most this long, unless its request has another limit.
+        .wait_timeout(Duration::from_secs(5))
         // A waiter that gets no release notices tries again after 50 ms, plus a random time of up to 200 ms.
         .retry(Retry::jittered(Duration::from_millis(50), Duration::from_millis(200)))
         // Clocks run at different rates, so a guard ends 2 % of the TTL plus 5 ms before its keys expire.

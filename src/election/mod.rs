@@ -68,6 +68,7 @@ impl Election {
         let max_ttl = engine.settings.restart_quarantine.unwrap_or(DEFAULT_TTL);
         options.ttl = DEFAULT_TTL.min(max_ttl);
         options.unfenced = false;
+        options.default_wait_timeout = None;
         options.auto_renew = true;
         Self { engine, name, options }
     }

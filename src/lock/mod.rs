@@ -100,7 +100,8 @@ fn wait_for_lock(
     any: Option<AnyOf>,
     started: Instant,
 ) -> impl Future<Output = Result<LockGuard>> + Send {
-    let Options { wait_timeout, retry, min_hold, .. } = options;
+    let wait_timeout = options.effective_wait_timeout();
+    let Options { retry, min_hold, .. } = options;
     let limits = policy::Limits { started, wait_timeout, retry };
     acquire::acquire(engine, spec, any, limits)
         .and_then(move |claim_guard| into_guard(min_hold, claim_guard).map(Ok))

@@ -74,8 +74,8 @@ impl LockRequest {
     /// the next caller may run the work. If several callers start at the same time, one of them runs it.
     ///
     /// If the work is running elsewhere, this method returns [`Once::Running`]: immediately by default, or after the
-    /// [`wait_timeout`](Self::wait_timeout) if you set one. A [retry policy](Self::retry) that limits the number of
-    /// attempts does not shorten that wait, because it is replaced by the default policy.
+    /// [`wait_timeout`](Self::wait_timeout) if the request has its own. A [retry policy](Self::retry) that limits the
+    /// number of attempts does not shorten that wait, because it is replaced by the default policy.
     /// [`min_hold`](Self::min_hold) has no effect.
     ///
     /// **This does not guarantee exactly-once execution.** The work can run again if the process dies between finishing
@@ -93,8 +93,8 @@ impl LockRequest {
     /// [`Error::Lost`] if the lock was lost while `work` ran (`work` is then dropped at its current await), or was
     /// found to be lost when `work` finished. [`Error::Config`] if `keep` is out of range or the request is
     /// [shared](Self::shared); nothing is sent in that case. The other errors are those of
-    /// [`try_acquire`](Self::try_acquire), or of [`acquire`](Self::acquire) if a `wait_timeout` is set, except that a
-    /// held lock is not an error.
+    /// [`try_acquire`](Self::try_acquire), or of [`acquire`](Self::acquire) with its own `wait_timeout`, except that
+    /// a held lock is not an error.
     ///
     /// # Examples
     ///

@@ -22,7 +22,10 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
+    /// The request's own wait timeout. Only this one makes `run_once` wait.
     pub(super) wait_timeout: Option<Duration>,
+    /// The manager's wait timeout, or `None` for an election.
+    pub(crate) default_wait_timeout: Option<Duration>,
     pub(crate) retry: Retry,
     /// The caller-supplied owner token. If `None`, each attempt generates a random one.
     pub(super) owner: Option<OwnerToken>,
@@ -46,6 +49,7 @@ impl Options {
         Self {
             ttl: settings.ttl,
             wait_timeout: None,
+            default_wait_timeout: settings.wait_timeout,
             retry: settings.retry.clone(),
             owner: None,
             holder: None,
@@ -56,6 +60,11 @@ impl Options {
             min_hold: Duration::ZERO,
             label: None,
         }
+    }
+
+    /// Returns the wait timeout of the request, or else the default.
+    pub(super) fn effective_wait_timeout(&self) -> Option<Duration> {
+        self.wait_timeout.or(self.default_wait_timeout)
     }
 
     /// Returns the options for one lock of a `lock_all` request. They have no renewal settings and no `min_hold`,

@@ -158,8 +158,8 @@ impl LockRequest {
         self
     }
 
-    /// Takes the lock. Waits while another owner holds it, without a limit unless [`wait_timeout`](Self::wait_timeout)
-    /// or the [retry policy](Self::retry) sets one.
+    /// Takes the lock. Waits while another owner holds it, without a limit unless the request or its manager has a
+    /// [`wait_timeout`](Self::wait_timeout), or the [retry policy](Self::retry) sets one.
     ///
     /// The lock expires after its [TTL](Self::ttl) unless you extend it or enable [`auto_renew`](Self::auto_renew), and
     /// its loss does not interrupt your work. [`run`](Self::run) handles both.

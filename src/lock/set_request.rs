@@ -220,10 +220,9 @@ impl LockSetRequest {
         requests: &[LockRequest],
         started: Instant,
     ) -> Vec<LockGuard> {
-        let Options { wait_timeout, retry, .. } = &self.options;
+        let wait_timeout = self.options.effective_wait_timeout();
         // The key that fails here is tried again, which a request for a single attempt must not do.
-        if !(Limits { started, wait_timeout: *wait_timeout, retry: retry.clone() }).allows_waiting()
-        {
+        if !(Limits { started, wait_timeout, retry: self.options.retry.clone() }).allows_waiting() {
             return Vec::new();
         }
         let deadline = wait_timeout.and_then(|timeout| started.checked_add(timeout));

@@ -37,7 +37,7 @@ macro_rules! setters {
     };
     (@wait_timeout) => {
         /// Sets the longest time that the whole acquire may take, including the time spent queued behind other waiters
-        /// of this manager. Default: no limit.
+        /// of this manager. Default: [the manager's](crate::LockManagerBuilder::wait_timeout), which by default is no limit.
         ///
         /// After that, the acquire fails with [`Error::WaitTimeout`](crate::Error::WaitTimeout). That error's source is
         /// the most recent failure, or [`Error::Unavailable`](crate::Error::Unavailable) if no reply arrived in time.

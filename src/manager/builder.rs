@@ -90,6 +90,28 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Sets the longest time that an acquire may take. A request can override it. Default: no limit.
+    ///
+    /// It acts exactly like [a request's own](crate::LockRequest::wait_timeout), also during an outage: unless you set
+    /// [`outage_patience`](Self::outage_patience), a request then keeps trying for this long instead of 5 seconds.
+    ///
+    /// It applies to locks, readers, sets, semaphores and `lock_any`, with `run` and the blocking methods too. It does not
+    /// make [`run_once`](crate::LockRequest::run_once) wait, and [elections](LockManager::election) ignore it.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::{LockManager, Node};
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+    /// let manager = LockManager::single(Node::in_memory()).wait_timeout(Duration::from_secs(3)).build()?;
+    /// let _held = manager.lock("report").await?;
+    /// assert!(manager.lock("report").await.unwrap_err().is_timeout()); // after 3 s
+    /// # Ok(()) }
+    /// ```
+    pub const fn wait_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.wait_timeout = Some(clamp_timeout(timeout));
+        self
+    }
+
     /// Sets the allowance for clocks that run at different rates, which is subtracted from each lock's validity.
     /// Default: 1 % of the TTL plus 2 ms.
     ///
@@ -137,8 +159,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long an acquire keeps trying while no majority of the nodes answers. Default: as long as the request's
-    /// [`wait_timeout`](crate::LockRequest::wait_timeout), or 5 seconds for requests without one.
+    /// Sets how long an acquire keeps trying while no majority of the nodes answers. Default: as long as the
+    /// [`wait_timeout`](Self::wait_timeout) of the request or the manager, or 5 seconds if none applies.
     ///
     /// An outage begins when a command is sent that no majority answers, and ends as soon as a majority answers one.
     /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. Every

@@ -115,8 +115,8 @@ impl Retry {
     /// [`LockRequest::retry`](crate::LockRequest::retry) for an example.
     ///
     /// **This does not limit how long an acquire takes.** A request first waits behind this manager's earlier waiters
-    /// for the same key, and that wait uses no retries. To limit the time, set a
-    /// [`wait_timeout`](crate::LockRequest::wait_timeout).
+    /// for the same key, and that wait uses no retries. To limit the time, set a `wait_timeout` on the
+    /// [manager](crate::LockManagerBuilder::wait_timeout) or the [request](crate::LockRequest::wait_timeout).
     ///
     /// A [`lock_all`](crate::LockManager::lock_all) request counts retries separately for each key. Its initial attempt
     /// on all keys at once does not count.

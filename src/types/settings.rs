@@ -26,6 +26,8 @@ pub(crate) struct Settings {
     /// The default TTL, which a request can override.
     pub(crate) ttl: Duration,
     pub(crate) retry: Retry,
+    /// The default wait timeout, which a request can override.
+    pub(crate) wait_timeout: Option<Duration>,
     pub(crate) clock_drift: ClockDrift,
     /// How long to wait for one node's reply.
     pub(crate) node_timeout: Duration,
@@ -110,6 +112,7 @@ impl Default for Settings {
             key_prefix: String::new(),
             ttl: Duration::from_secs(30),
             retry: Retry::default(),
+            wait_timeout: None,
             clock_drift: ClockDrift::default(),
             node_timeout: Duration::from_millis(500),
             release_timeout: Duration::from_secs(5),

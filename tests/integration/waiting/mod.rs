@@ -2,6 +2,7 @@
 
 #[cfg(feature = "test-util")]
 mod all_kinds;
+mod default_timeout;
 mod fairness;
 mod hand_over;
 #[cfg(feature = "test-util")]
