@@ -182,7 +182,7 @@ pub(super) async fn heal_after(quorum: &Quorum, claim: &Arc<Claim>, round: u32) 
         nodes.into_iter().filter(|node| claim.read(|state| state.has_key_since(*node, round)))
     {
         let (key, node) = (claim.key(), quorum.node(node).name());
-        logging::debug!(target: targets::LOCK, key, node, "lock restored");
+        logging::debug!(target: targets::LOCK, parent: &claim.reports.span(), key, node, "lock restored");
     }
 }
 

@@ -85,6 +85,20 @@ async fn adoption_is_logged_in_memory() {
     assert!(matches!(&output.lines()[..], [only] if only.ends_with(&line)), "{:?}", output.lines());
 }
 
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn restored_lock_is_logged_in_hold_span_in_memory() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let (nodes, faults): (Vec<_>, Vec<_>) =
+        (0..3).map(|_| redlatch::Node::in_memory_with_faults()).unzip();
+    let guard = LockManager::quorum(nodes).build().unwrap().lock("k").auto_renew().await.unwrap();
+    faults[0].lose("k");
+    sleep(guard.ttl()).await;
+
+    let line = output.lines().into_iter().find(|line| line.contains("lock restored")).unwrap();
+    assert!(line.starts_with(r#"DEBUG hold{key="k""#), "{line}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_span_covers_whole_wait_in_memory() {
     let manager = LockManager::in_memory();
