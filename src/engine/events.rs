@@ -169,7 +169,7 @@ pub(super) fn warn_unreleased(claim: &Claim) {
         key = claim.key(),
         label = claim.label,
         error,
-        "release not confirmed; retrying until the TTL of the lock is over"
+        "release not confirmed; the key may stay until its TTL is over"
     );
 }
 

@@ -249,7 +249,7 @@ impl Registry {
             return;
         }
         let keys: Vec<_> = orphaned.iter().take(MAX_LOGGED_KEYS).map(|claim| claim.key()).collect();
-        let locks = if count == 1 { "lock was" } else { "locks were" };
+        let locks = if count == 1 { "lock" } else { "locks" };
         let advice = if self.is_closed() {
             "the nodes were unreachable during close(), or a guard outlived it"
         } else {
@@ -258,7 +258,7 @@ impl Registry {
         logging::warn!(
             target: targets::LOCK,
             ?keys,
-            "{count} {locks} dropped but not released before the runtime ended; {advice}"
+            "the release of {count} dropped {locks} was not confirmed before the runtime ended; {advice}"
         );
     }
 }
