@@ -53,9 +53,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     log.print("file", format!("still holds: {:?}", file.read()?.1));
 
-    let (late, in_time) = (first.release().await, second.release().await);
-    log.print("holder 1", format!("releases: {late:?}"));
-    log.print("holder 2", format!("releases: {in_time:?}"));
+    for (holder, guard) in [("holder 1", first), ("holder 2", second)] {
+        match guard.release().await {
+            Ok(()) => log.print(holder, "releases its lock"),
+            Err(error) => log.print(holder, format!("cannot release: {error}")),
+        }
+    }
     manager.close().await;
     Ok(())
 }

@@ -43,7 +43,7 @@ examples! {
     shared_lock: &["3 jobs hold the lock together", "migrates to schema 2", "job 4      works with schema 2"];
     blocking: &["step 3 is done, the lock is valid", "locks left unreleased: 0"];
     blocking_sql: &["has archived Some(2) rows", "has archived None"];
-    fencing: &["refuses holder 1", "is stale", "report by holder 2"];
+    fencing: &["refuses holder 1", "is stale", "report by holder 2", "cannot release: lock"];
     fencing_sql: &["writes its draft: 1 row", "wakes up and writes: 0 rows", "report by holder 2"];
     fencing_objects: &["refuses holder 1: 412", "is stale", "report by holder 2"];
     fencing_http: &["wakes up, PUT /report: 412", "without a token, PUT /report: 428"];
