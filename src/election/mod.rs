@@ -210,7 +210,8 @@ impl Election {
     /// `work` is called once per term. When the lock is lost, `work` is dropped at its current await, as by
     /// [`while_held`](LockGuard::while_held). Work that blocks its thread cannot be dropped, so the protected resource
     /// must reject stale terms. If `work` returns after the lock is lost, its value is discarded, and `work` is called
-    /// again after the next successful campaign.
+    /// again after the next successful campaign. If only the final release finds the loss, the loss is logged, and `Break`
+    /// still returns its value.
     ///
     /// If `work` returns [`Continue`](ControlFlow::Continue), this method resigns and campaigns again. If `work`
     /// returns `Break(value)`, it resigns and returns the value. A short, random delay between campaigns gives other

@@ -86,6 +86,10 @@ use crate::{
 /// subscriber](crate::guide::operations#tracing) stalls, or panics in a way that is not caught. As long as the connection stays
 /// up, the release reaches each node before any later command of the same manager, so you can take the lock again at
 /// once. If the manager's runtime has shut down, no release is sent, and the lock expires with its TTL.
+///
+/// On [a pool or another connection through redis-rs](crate::guide::configuration#nodes), a drop's release needs the runtime:
+/// it waits while the thread blocks, and is usually lost at an exit. With several guards, an exit can lose some releases on any
+/// connection. So await `release` before blocking work, and [`close`](crate::LockManager::close) before the program exits.
 #[doc(alias("lease", "mutex"))]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
@@ -192,7 +196,10 @@ impl LockGuard {
         self.claim().status().validity().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
     }
 
-    /// Makes the lock last at least `ttl` from now. Retries after transient failures while the lock is valid.
+    /// Makes the lock last at least `ttl` from now.
+    ///
+    /// While the lock is valid, this method retries after any failure of the nodes, even a missing ACL permission, so it can
+    /// take the rest of the TTL. [`try_extend`](Self::try_extend) does not retry.
     ///
     /// It never shortens the lock's life and never revives a lock that is gone. On a quorum, it
     /// [restores the key](crate::guide::using#healing) on a minority of nodes that lack it.

@@ -80,9 +80,9 @@ impl LockRequest {
     ///
     /// **This does not guarantee exactly-once execution.** The work can run again if the process dies between finishing
     /// the work and marking the key, if the lock is lost, if the mark does not reach a majority of nodes before the TTL
-    /// is over (which is logged as a warning), or if a majority of nodes loses its data. If running twice does harm,
-    /// the protected resource must reject the second run, using an idempotency key or the [fencing
-    /// token](LockGuard::fencing_token).
+    /// is over (which is logged as a warning), or if a node loses its data. One node can be enough, because the mark may be
+    /// on a bare majority and is not healed. If running twice does harm, the protected resource must reject the second run,
+    /// using an idempotency key or the [fencing token](LockGuard::fencing_token).
     ///
     /// # Cancel safety
     ///
@@ -91,7 +91,8 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`Error::Lost`] if the lock was lost while `work` ran (`work` is then dropped at its current await), or was
-    /// found to be lost when `work` finished. [`Error::Config`] if `keep` is out of range or the request is
+    /// found to be lost when `work` finished. If only the final release finds the loss, failed work still gives
+    /// [`Once::Failed`], and the loss is logged. [`Error::Config`] if `keep` is out of range or the request is
     /// [shared](Self::shared); nothing is sent in that case. The other errors are those of
     /// [`try_acquire`](Self::try_acquire), or of [`acquire`](Self::acquire) with its own `wait_timeout`, except that
     /// a held lock is not an error.

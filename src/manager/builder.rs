@@ -163,6 +163,7 @@ impl LockManagerBuilder {
     /// [`wait_timeout`](Self::wait_timeout) of the request or the manager, or 5 seconds if none applies.
     ///
     /// An outage begins when a command is sent that no majority answers, and ends as soon as a majority answers one.
+    /// The time to reconnect counts too, so nodes that are down for 4.3 s can fail a waiter with the default of 5 s.
     /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. Every
     /// waiting request whose timeout has elapsed fails with [`Error::Unavailable`], even if it is queued behind others.
     /// With a timeout of zero, an acquire fails after the first attempt that reaches no majority. With

@@ -53,7 +53,8 @@ use crate::{
 /// \* Only a warning if a majority of the nodes has no critical finding, because locks then still work.
 ///
 /// † A manager that has not followed a failover also reports the healthy new master, possibly for as long as it uses no key
-/// there. `redlatch doctor` always has a new manager, and shows this finding as a warning.
+/// there, and can report `not-master` too. So check a cluster with a new manager. `redlatch doctor` always has one, and shows
+/// `master-unchecked` as a warning.
 ///
 /// If a server is older than Redis 7, its ACL permissions cannot be checked. This is reported in
 /// [`notes`](Self::notes), and not as a finding.
