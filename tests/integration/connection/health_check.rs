@@ -13,11 +13,12 @@ use crate::support::{
 
 /// Longer than the idle time after which a connection needs a health check.
 const IDLE: Duration = secs(6);
+const NODE_TIMEOUT: Duration = secs(10);
 
 on_servers!(drop_after_idle_period_releases_while_thread_blocks);
 
 fn native_manager(urls: impl IntoIterator<Item = String>) -> LockManager {
-    LockManager::quorum(urls).node_timeout(secs(10)).ttl(LONG_TTL).build().unwrap()
+    LockManager::quorum(urls).node_timeout(NODE_TIMEOUT).ttl(LONG_TTL).build().unwrap()
 }
 
 async fn stay_idle(manager: &LockManager) {
@@ -78,6 +79,25 @@ async fn late_copies_of_releases_end_no_later_lock_and_cause_no_warning() {
     server.reset_calls();
     proxy.unstall();
     eventually("the copies have run", async || server.calls("eval") == guards.len() as u64).await;
+    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
+    assert_eq!(manager.close().await, 0);
+    assert!(trace.events().iter().all(|event| event.level != "WARN"), "{}", trace.text());
+}
+
+#[tokio::test]
+async fn lost_copies_of_releases_cause_no_warning() {
+    let (server, trace) = (Server::start(), Trace::start());
+    let proxy = Proxy::start(&server);
+    let manager = native_manager([proxy.url()]);
+    let guards = acquire_each_kind(&manager).await;
+    stay_idle(&manager).await;
+    proxy.blackhole();
+    drop(guards);
+    let guards = acquire_each_kind(&manager).await;
+    wait_until_all_reply(&manager).await;
+    advance_clock(NODE_TIMEOUT).await;
+    eventually("the copies have timed out", async || trace.text().contains("connection abandoned"))
+        .await;
     try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
     assert_eq!(manager.close().await, 0);
     assert!(trace.events().iter().all(|event| event.level != "WARN"), "{}", trace.text());
