@@ -355,7 +355,7 @@ impl Shared {
     }
 
     /// Times out waiting requests during a connect, which may take longer than the node timeout. These ticks also show
-    /// that the connect's runtime is running. After a late tick, the requests get another one, as they would on a connection.
+    /// that the connect's runtime is running. After a late tick, overdue requests fail only at the next one.
     async fn keep_timing_out_waiting_requests(&self) -> Infallible {
         let mut extensions = TimeoutExtensions::default();
         loop {

@@ -47,7 +47,8 @@ macro_rules! setters {
         /// [`try_acquire`](Self::try_acquire). Only the node timeout then limits the time.
         ///
         /// A waiter that [polls](crate::Retry#when-the-delays-apply) makes an attempt about 20 ms and two round trips before
-        /// the timeout. It can miss a release after that.
+        /// the timeout. It can miss a release after that. A reader or `acquire_or_extend` that is still queued behind another
+        /// waiter of its manager does not make this attempt.
         ///
         /// The timeout also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
         ///

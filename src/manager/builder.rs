@@ -93,7 +93,8 @@ impl LockManagerBuilder {
     /// Sets the longest time that an acquire may take. A request can override it. Default: no limit.
     ///
     /// It acts exactly like [a request's own](crate::LockRequest::wait_timeout), also during an outage: unless you set
-    /// [`outage_patience`](Self::outage_patience), a request then keeps trying for this long instead of 5 seconds.
+    /// [`outage_patience`](Self::outage_patience), a request then keeps trying for this long instead of 5 seconds. A
+    /// request that overrides it with `Duration::MAX` has neither limit.
     ///
     /// It applies to locks, readers, sets, semaphores and `lock_any`, with `run` and the blocking methods too. It does not
     /// make [`run_once`](crate::LockRequest::run_once) wait, and [elections](LockManager::election) ignore it.

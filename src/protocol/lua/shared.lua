@@ -47,7 +47,7 @@ end
 local value, fence = redis.pcall('GET', lock_key), redis.pcall('GET', fence_key) or MISSING_FENCE
 if type(value) == 'table' then
   if mode == 'acquire' or not string.find(value.err, '^WRONGTYPE') then return value end
-  -- A key of another type has replaced the lock.
+  -- A key of another type has replaced the lock. It has no value to hash, so 'type' identifies it.
   if mode == 'release' then return {request_id, NOT_OURS, 0} end
   return {request_id, FOREIGN, redis.call('PTTL', lock_key), 'type'}
 end

@@ -47,7 +47,7 @@ end
 local value = redis.pcall('GET', lock_key)
 if type(value) == 'table' then
   if not string.find(value.err, '^WRONGTYPE') then return value end
-  -- A key of another type has replaced the lock.
+  -- A key of another type has replaced the lock. It has no value to hash, so 'type' identifies it.
   return {request_id, FOREIGN, redis.call('PTTL', lock_key), 'type'}
 end
 if value == owner and id == attempt_id then
