@@ -318,7 +318,8 @@ fn guards_dropped_at_runtime_shutdown_log_one_warning_per_manager(fixture: Fixtu
         // In-memory nodes release the locks before `drop` returns.
         return assert!(warnings.is_empty(), "{warnings:?}");
     }
-    let many = warnings.iter().filter(|warning| warning.fields["message"].contains("7 locks"));
+    let many =
+        warnings.iter().filter(|warning| warning.fields["message"].contains("7 dropped locks"));
     let [warning] = many.collect::<Vec<_>>()[..] else { panic!("one warning: {warnings:?}") };
     assert!(warning.fields["message"].contains("close()"), "{warning:?}");
     let keys = &warning.fields["keys"];
