@@ -249,12 +249,12 @@ async fn vote_from_server_restarted_before_quorum_is_discarded() {
             proxies[0].accepted() > connections
         })
         .await;
-        // Keeps the retries from winning a majority.
-        proxies[0].reject_scripts("LOADING Redis is loading the dataset in memory");
         proxies[2].heal();
         proxies[1].disconnect_all();
     };
-    let (acquired, ()) = with_timeout(join(manager.lock("k").try_acquire(), restart)).await;
+    // A chosen owner is not retried after a closed connection, so the error is that of the first attempt.
+    let request = manager.lock("k").owner(OwnerToken::new("me").unwrap());
+    let (acquired, ()) = with_timeout(join(request.try_acquire(), restart)).await;
     let error = acquired.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
     let restarted = error.node_errors().iter().find(|it| proxies[0].url().ends_with(it.node()));
