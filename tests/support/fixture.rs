@@ -45,8 +45,16 @@ impl Fixture {
 
     /// Starts a fault-injecting proxy in front of each server, and returns a builder that connects through them.
     pub(crate) fn proxied(&self) -> (Vec<Proxy>, LockManagerBuilder) {
+        self.proxied_with(test_node)
+    }
+
+    /// Like [`proxied`](Self::proxied), but `node` makes each node from its proxy's URL.
+    pub(crate) fn proxied_with(
+        &self,
+        node: fn(String) -> Node,
+    ) -> (Vec<Proxy>, LockManagerBuilder) {
         let proxies: Vec<_> = self.servers().iter().map(Proxy::start).collect();
-        let nodes = proxies.iter().map(Proxy::url).map(test_node);
+        let nodes = proxies.iter().map(Proxy::url).map(node);
         let builder = with_test_defaults(LockManager::quorum(nodes));
         (proxies, builder)
     }

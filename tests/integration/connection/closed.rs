@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join;
-use redlatch::{LockManager, Node, Once, OwnerToken, Retry, deadpool_redis};
+use redlatch::{LockManager, Once, OwnerToken, Retry};
 
 use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, with_timeout, without_timers,
+    Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, eventually, pool_node, with_timeout, without_timers,
 };
 
 /// Awaits `request`, and closes all connections once the servers have granted it, before their replies arrive.
@@ -23,14 +23,12 @@ async fn interrupt<F: Future>(fixture: &Fixture, proxies: &[Proxy], request: F) 
 }
 
 async fn assert_survives_closed_connection(request: impl AsyncFn(&LockManager)) {
-    let pool = |proxy: &Proxy| {
-        Node::from(deadpool_redis::Config::from_url(proxy.url()).create_pool(None).unwrap())
-    };
     for (node_count, uses_pool) in [(1, false), (3, false), (1, true)] {
         let fixture = Fixture::with_servers(node_count);
         fixture.preload_scripts().await;
         let (proxies, builder) = fixture.proxied();
-        let builder = if uses_pool { LockManager::single(pool(&proxies[0])) } else { builder };
+        let builder =
+            if uses_pool { LockManager::single(pool_node(&proxies[0].url())) } else { builder };
         let manager = builder.node_timeout(MAX_WAIT).build().unwrap();
         drop(manager.ping().await);
         interrupt(&fixture, &proxies, request(&manager)).await;

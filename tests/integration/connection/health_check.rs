@@ -65,42 +65,55 @@ async fn drop_after_idle_period_does_not_overtake_complete() {
     assert!(manager.inspect("job").await.unwrap().is_done());
 }
 
-#[tokio::test]
-async fn late_copies_of_releases_end_no_later_lock_and_cause_no_warning() {
+/// What happens to the copies of releases after their connection has been replaced.
+enum Copies {
+    Late,
+    Lost,
+}
+
+/// Drops guards on a connection that has gone silent. Asserts that their keys can be locked again, that the new locks are
+/// kept, and that no warning is logged.
+async fn assert_copies_are_harmless(copies: Copies) {
     let (server, trace) = (Server::start(), Trace::start());
     let proxy = Proxy::start(&server);
     let manager = native_manager([proxy.url()]);
     let guards = acquire_each_kind(&manager).await;
     stay_idle(&manager).await;
-    proxy.stall();
+    match copies {
+        Copies::Late => proxy.stall(),
+        Copies::Lost => proxy.blackhole(),
+    }
     drop(guards);
     let guards = acquire_each_kind(&manager).await;
     wait_until_all_reply(&manager).await;
-    server.reset_calls();
-    proxy.unstall();
-    eventually("the copies have run", async || server.calls("eval") == guards.len() as u64).await;
+    match copies {
+        Copies::Late => {
+            server.reset_calls();
+            proxy.unstall();
+            eventually("the copies have run", async || server.calls("eval") == guards.len() as u64)
+                .await;
+        }
+        Copies::Lost => {
+            advance_clock(NODE_TIMEOUT).await;
+            eventually("the copies have timed out", async || {
+                trace.text().contains("connection abandoned")
+            })
+            .await;
+        }
+    }
     try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
     assert_eq!(manager.close().await, 0);
     assert!(trace.events().iter().all(|event| event.level != "WARN"), "{}", trace.text());
 }
 
 #[tokio::test]
+async fn late_copies_of_releases_end_no_later_lock_and_cause_no_warning() {
+    assert_copies_are_harmless(Copies::Late).await;
+}
+
+#[tokio::test]
 async fn lost_copies_of_releases_cause_no_warning() {
-    let (server, trace) = (Server::start(), Trace::start());
-    let proxy = Proxy::start(&server);
-    let manager = native_manager([proxy.url()]);
-    let guards = acquire_each_kind(&manager).await;
-    stay_idle(&manager).await;
-    proxy.blackhole();
-    drop(guards);
-    let guards = acquire_each_kind(&manager).await;
-    wait_until_all_reply(&manager).await;
-    advance_clock(NODE_TIMEOUT).await;
-    eventually("the copies have timed out", async || trace.text().contains("connection abandoned"))
-        .await;
-    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
-    assert_eq!(manager.close().await, 0);
-    assert!(trace.events().iter().all(|event| event.level != "WARN"), "{}", trace.text());
+    assert_copies_are_harmless(Copies::Lost).await;
 }
 
 #[tokio::test]

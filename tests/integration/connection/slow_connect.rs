@@ -2,26 +2,22 @@
 
 use std::time::Duration;
 
-use redlatch::{LockManager, LockManagerBuilder};
+use redlatch::Node;
 
-use crate::support::{
-    Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, millis, with_timeout, without_timers,
-};
+use crate::support::{Fixture, LONG_TTL, Proxy, eventually, millis, with_timeout, without_timers};
 
 const NODE_TIMEOUT: Duration = millis(500);
 
-/// Like [`Fixture::proxied`], but never with pools, which give up a connect after a second.
-fn proxied_urls(fixture: &Fixture) -> (Vec<Proxy>, LockManagerBuilder) {
-    let proxies: Vec<_> = fixture.servers().iter().map(Proxy::start).collect();
-    let builder = LockManager::quorum(proxies.iter().map(Proxy::url));
-    (proxies, builder.release_timeout(MAX_WAIT).ttl(LONG_TTL))
+/// These tests never use pools, which give up a connect after a second.
+fn native_node(url: String) -> Node {
+    Node::open(url).unwrap()
 }
 
 #[tokio::test]
 async fn waiter_subscribes_and_acquires_despite_handshake_longer_than_node_timeout() {
     for node_count in [1, 3] {
         let fixture = Fixture::with_servers(node_count);
-        let (proxies, builder) = proxied_urls(&fixture);
+        let (proxies, builder) = fixture.proxied_with(native_node);
         proxies.iter().for_each(|proxy| proxy.delay_handshakes(2 * NODE_TIMEOUT));
         let manager = builder.node_timeout(NODE_TIMEOUT).outage_patience(LONG_TTL).build().unwrap();
         let holder = fixture.manager().lock("k").await.unwrap();
@@ -36,7 +32,7 @@ async fn waiter_subscribes_and_acquires_despite_handshake_longer_than_node_timeo
 #[tokio::test]
 async fn connect_to_silent_node_delays_no_quorum() {
     let fixture = Fixture::with_servers(3);
-    let (proxies, builder) = proxied_urls(&fixture);
+    let (proxies, builder) = fixture.proxied_with(native_node);
     proxies[2].drop_requests();
     let manager = builder.node_timeout(NODE_TIMEOUT).build().unwrap();
     eventually("only the silent node fails, and is connected to again", async || {
@@ -61,7 +57,7 @@ async fn connect_to_silent_node_delays_no_quorum() {
 #[tokio::test]
 async fn connect_whose_handshake_was_lost_tries_another_connection() {
     let fixture = Fixture::with_servers(1);
-    let (proxies, builder) = proxied_urls(&fixture);
+    let (proxies, builder) = fixture.proxied_with(native_node);
     let (manager, proxy) = (builder.node_timeout(NODE_TIMEOUT).build().unwrap(), &proxies[0]);
     proxy.drop_requests();
     assert!(manager.ping().await[0].round_trip().is_err());
@@ -73,7 +69,7 @@ async fn connect_whose_handshake_was_lost_tries_another_connection() {
 #[tokio::test]
 async fn request_waits_for_overdue_first_connects_of_quorum() {
     let fixture = Fixture::with_servers(3);
-    let (proxies, builder) = proxied_urls(&fixture);
+    let (proxies, builder) = fixture.proxied_with(native_node);
     proxies.iter().for_each(Proxy::hold_replies);
     let manager = builder.node_timeout(NODE_TIMEOUT).build().unwrap();
     for _ in 0..2 {

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join;
-use redlatch::{LockManager, Node, OwnerToken, Retry, deadpool_redis};
+use redlatch::{LockManager, Node, OwnerToken, Retry};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::{
     Fixture, MAX_WAIT, Proxy, Server, eventually, everywhere, millis, on_servers, poll_times,
-    release_on_all_nodes, secs, settle, while_waiting, with_timeout, without_timers,
+    pool_node, release_on_all_nodes, secs, settle, while_waiting, with_timeout, without_timers,
     woken_by_release,
 };
 
@@ -375,7 +375,7 @@ async fn waiter_ignores_release_in_other_database() {
 async fn waiter_on_pool_ignores_release_in_other_database() {
     let server = Server::start();
     let node_for = |database: u8| {
-        let pool = pooled_at(&format!("{}/{database}", server.url()));
+        let pool = pool_node(&format!("{}/{database}", server.url()));
         pool.with_notices(format!("{}/5", server.url())).unwrap()
     };
     assert_databases_are_isolated(&server, node_for).await;
@@ -409,12 +409,7 @@ async fn assert_databases_are_isolated(server: &Server, node_for: impl Fn(u8) ->
 }
 
 pub(super) fn pooled(server: &Server) -> Node {
-    pooled_at(&server.url())
-}
-
-fn pooled_at(url: &str) -> Node {
-    let config = deadpool_redis::Config::from_url(url);
-    config.create_pool(None).expect("the URL is valid").into()
+    pool_node(&server.url())
 }
 
 async fn waiters_use_one_extra_connection_per_node(fixture: Fixture) {
