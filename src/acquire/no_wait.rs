@@ -4,8 +4,12 @@
 //! up then, nobody would get the free lock. So a split is retried after a random delay, whereas a refusal by one lock
 //! on a majority is final.
 //!
+//! Many rivals that draw their delays from the same window would split the votes again and again. But at most one request for
+//! each node has a vote, so a request without one adds a window to its delay, and those few retry first. The search of a
+//! group has attempts on several keys, and adds nothing.
+//!
 //! A holder looks like a split if one of its nodes is down and the others are no majority. The retries therefore end
-//! after one node timeout.
+//! after one node timeout or [`MAX_RETRY_TIME`], which limits the number of rivals in promise 11 (docs/proofs.md).
 //!
 //! An attempt that lacks a majority because an open connection has closed is retried in the same way. A node may have
 //! granted that attempt, and its release may be late, so from then on refusals are retried too. A chosen owner is
@@ -208,7 +212,8 @@ impl NoWaitRetries {
         // Two clients would collide again if their delays differed by less than the duration of an attempt.
         let min_window = 2 * now.saturating_duration_since(self.attempt_started);
         let window = BACKOFF.delay(self.retry_count).max(min_window).min(self.timeout / 4);
-        let due = now + MIN_DELAY + window.mul_f64(random::unit());
+        let offset = if failure.hints.is_split_among_others { window } else { Duration::ZERO };
+        let due = now + MIN_DELAY + offset + window.mul_f64(random::unit());
 
         let error = &failure.error;
         let should_retry = self.should_retry(&failure);
@@ -226,5 +231,35 @@ impl NoWaitRetries {
         self.attempt_started = due;
         self.retry_count += 1;
         Ok(NextAttempt { due, skipped_nodes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{LockManager, acquire::failure::Hints};
+
+    const MILLI: Duration = Duration::from_millis(1);
+
+    /// The delay after a first attempt that took 20 ms and ended in a split, and the time that is left for retries.
+    fn first_retry(engine: &Engine, is_split_among_others: bool) -> (Duration, Duration) {
+        let (mut retries, now) = (NoWaitRetries::new(engine, None, false), Instant::now());
+        retries.attempt_started -= 20 * MILLI;
+        let hints = Hints { is_split_among_others, ..Hints::default() };
+        let failure = AttemptError { is_split: true, hints, ..Error::held("k").into() };
+        (retries.on_failure(failure).unwrap().due - now, retries.deadline.unwrap() - now)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_without_vote_retries_one_window_later_with_same_deadline() {
+        let manager = LockManager::in_memory();
+        let (engine, window) = (manager.engine(), 40 * MILLI);
+        for (is_split_among_others, earliest) in [(false, MIN_DELAY), (true, MIN_DELAY + window)] {
+            for _ in 0..100 {
+                let (delay, time_left) = first_retry(engine, is_split_among_others);
+                assert!((earliest..=earliest + window).contains(&delay), "{delay:?}");
+                assert_eq!(time_left, engine.settings.node_timeout);
+            }
+        }
     }
 }

@@ -166,6 +166,16 @@ fn merged_failure_retries_soon_if_any_failure_does() {
     assert!(merge(all).hints.retry_soon);
 }
 
+#[test]
+fn merged_failure_is_not_split_among_others() {
+    let failure = merge([AttemptError {
+        hints: Hints { is_split_among_others: true, ..Hints::default() },
+        is_split: true,
+        ..held("a", 1, QuorumHealth::Available)
+    }]);
+    assert!(failure.is_split && !failure.hints.is_split_among_others);
+}
+
 /// An error on a key still applies after a rescan, but the holder of a key may have released it.
 #[test]
 fn clear_contended_keeps_other_errors() {
