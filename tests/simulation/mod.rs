@@ -182,6 +182,26 @@ fn progress_race_has_winner_with_failed_minority() {
 }
 
 #[test]
+fn progress_race_has_winner_at_rival_limit() {
+    simulate(Kind::Progress(Scenario::RaceAtRivalLimit));
+}
+
+#[test]
+fn progress_race_has_winner_in_crowd() {
+    simulate(Kind::Progress(Scenario::RaceInCrowd));
+}
+
+#[test]
+fn progress_race_has_winner_with_short_wait() {
+    simulate(Kind::Progress(Scenario::RaceWithWait));
+}
+
+#[test]
+fn progress_race_has_winner_with_short_wait_beside_dead_node() {
+    simulate(Kind::Progress(Scenario::RaceWithWaitAndDeadNode));
+}
+
+#[test]
 fn progress_no_false_outage_on_healthy_nodes() {
     simulate(Kind::Progress(Scenario::Calls));
 }

@@ -157,7 +157,16 @@ impl Plan {
         let plan = Self::without_readers(kind, rng);
         if let Kind::Progress(scenario) = kind {
             let plan = plan.for_progress(scenario, rng);
-            return if scenario.checks_waits() { plan.for_waiting(scenario, rng) } else { plan };
+            return match scenario {
+                Scenario::RaceAtRivalLimit => {
+                    plan.for_zones(*rng.pick(&[2, 4, 4, 5, 5, 5, 10, 10, 25]))
+                }
+                Scenario::RaceInCrowd => plan.for_zones(50),
+                Scenario::RaceWithWait => plan.for_zones(5),
+                Scenario::RaceWithWaitAndDeadNode => Self { nodes: 3, ..plan.for_zones(2) },
+                _ if scenario.checks_waits() => plan.for_waiting(scenario, rng),
+                _ => plan,
+            };
         }
         if !kind.has_readers(seed) {
             return plan;
@@ -181,6 +190,12 @@ impl Plan {
             counters_ahead: scenario != Scenario::RollingRestart && rng.chance(50),
             ..self
         }
+    }
+
+    /// Sets the number of hosts, and removes the random latency, so that the distance alone determines a round trip. The locks are
+    /// fenced, because some subjects need that.
+    fn for_zones(self, processes: usize) -> Self {
+        Self { processes, max_latency_ms: 1, unfenced: false, ..self }
     }
 
     /// Adds single nodes, and restricts the plan to fenced locks, because unfenced ones have no turns.

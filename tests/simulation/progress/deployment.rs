@@ -62,19 +62,19 @@ impl Deployment {
             server.seed_counters_ahead();
         }
         let max_distance = *rng.pick(&[1, 3, MAX_DISTANCE_MS]);
-        let host = |(index, name): (usize, char)| {
-            let process = Process::new(name.to_string(), rng.range(0..plan.skew + 1));
+        let host = |index: usize| {
+            let process = Process::new(host_name(index), rng.range(0..plan.skew + 1));
             for (node, server) in servers.iter().enumerate() {
                 let is_beside = node == index % servers.len();
                 let distance = rng.millis(if is_beside { 0..1 } else { 1..max_distance + 1 });
-                sim.trace.log(name, format_args!("is {distance:?} from {}", server.name));
+                sim.trace.log(&process.name, format_args!("is {distance:?} from {}", server.name));
                 sim.links.set_distance(&process, server, distance);
             }
             let builder = LockManager::quorum(servers.iter().cloned().map(Node::simulated));
             let builder = if plan.unfenced { builder.unfenced() } else { builder };
             Host { index, process, manager: configure(builder).build().expect("valid settings") }
         };
-        let hosts = ('A'..).take(plan.processes).enumerate().map(host).collect();
+        let hosts = (0..plan.processes).map(host).collect();
         let deployment = Self { sim, servers, hosts };
         deployment.connect().await;
         deployment
@@ -98,6 +98,18 @@ impl Deployment {
             }
         }
         Duration::from_millis(distance_ms + sim.plan.max_latency_ms)
+    }
+
+    /// Puts each host beside one node and at `distance` from the others, as in availability zones.
+    pub(super) fn place_in_zones(&self, distance: Duration) {
+        self.sim.trace.log("hosts", format_args!("move to {distance:?} from the other zones"));
+        for host in &self.hosts {
+            for (node, server) in self.servers.iter().enumerate() {
+                let is_beside = node == host.index % self.servers.len();
+                let distance = if is_beside { Duration::ZERO } else { distance };
+                self.sim.links.set_distance(&host.process, server, distance);
+            }
+        }
     }
 
     pub(super) async fn connect(&self) {
@@ -158,4 +170,9 @@ impl Deployment {
             self.hosts.iter().for_each(|host| self.sim.links.restore(&host.process, server));
         }
     }
+}
+
+/// A letter, or a number once the letters run out.
+fn host_name(index: usize) -> String {
+    ('A'..='Z').nth(index).map_or_else(|| format!("H{index}"), String::from)
 }

@@ -44,6 +44,14 @@ pub(super) enum Scenario {
     Race,
     /// Like `Race`, while a minority is down or hung.
     RaceWithFailedMinority,
+    /// Like `Race`, with as many hosts as promise 11 allows, and usually with a failed minority.
+    RaceAtRivalLimit,
+    /// Like `Race`, with 50 hosts.
+    RaceInCrowd,
+    /// Five hosts request a free lock at once, with the same short wait timeout.
+    RaceWithWait,
+    /// Like `RaceWithWait`, with two hosts and three nodes, of which one is down.
+    RaceWithWaitAndDeadNode,
     /// Hosts extend, inspect, join, adopt and release locks that were won on a bare majority.
     Calls,
     /// Like `Calls`, while a minority is down or hung.
@@ -65,12 +73,16 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 18] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
         Self::Race,
         Self::RaceWithFailedMinority,
+        Self::RaceAtRivalLimit,
+        Self::RaceInCrowd,
+        Self::RaceWithWait,
+        Self::RaceWithWaitAndDeadNode,
         Self::Calls,
         Self::CallsWithFailedMinority,
         Self::Cleanup,
@@ -101,6 +113,10 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::ShortExtend => survival::fail_majority_after_short_extend(sim).await,
         Scenario::Race => winner::race_on_healthy_nodes(sim).await,
         Scenario::RaceWithFailedMinority => winner::race_with_failed_minority(sim).await,
+        Scenario::RaceAtRivalLimit => winner::race_at_rival_limit(sim).await,
+        Scenario::RaceInCrowd => winner::race_in_crowd(sim).await,
+        Scenario::RaceWithWait => winner::race_with_wait_on_healthy_nodes(sim).await,
+        Scenario::RaceWithWaitAndDeadNode => winner::race_with_wait_beside_dead_node(sim).await,
         Scenario::Calls => availability::use_locks(sim, Nodes::AllHealthy).await,
         Scenario::CallsWithFailedMinority => {
             availability::use_locks(sim, Nodes::FailedMinority).await;

@@ -36,7 +36,7 @@ pub(super) enum Subject {
     Leader,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     /// `try_acquire`.
     Never,
@@ -70,6 +70,16 @@ pub(in crate::simulation) fn all_keys() -> Vec<String> {
 }
 
 impl Subject {
+    pub(super) const WITHOUT_LEADER: [Self; 7] = [
+        Self::Lock,
+        Self::ChosenOwner,
+        Self::ReadersAndWriters,
+        Self::Set,
+        Self::Permits(1),
+        Self::Permits(MAX_PERMITS),
+        Self::Any,
+    ];
+
     /// Draws a subject that works with the plan's fencing.
     pub(super) fn draw(sim: &Sim) -> Self {
         let permits = Self::Permits(1 + sim.rng.index(MAX_PERMITS));

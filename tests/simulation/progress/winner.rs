@@ -1,18 +1,22 @@
-//! A winner: of several simultaneous requests for a free lock that do not wait, one gets it.
+//! A winner: of several simultaneous requests for a free lock, one gets it.
 //!
-//! The requests are `try_acquire` or have a wait timeout of zero. They compete for a lock, a set, a permit, or a shared
-//! lock as readers and writers. A *race* is one such group of requests, from two to five hosts.
+//! The requests of promise 11 are `try_acquire` or have a wait timeout of zero. They compete for a lock, a set, any lock of a
+//! group, or a shared lock as readers and writers. A *race* is one such group of requests, one from each host.
 //!
 //! # Conditions
 //!
 //! 1. The keys are free on every working node, and no waiter has the turn.
 //! 2. All hosts reach the same majority. The other nodes work, are down or hang.
-//! 3. A round trip is short compared with the node timeout: here, at most 24 ms and 500 ms.
+//! 3. The node timeout allows enough round trips, in all and for each host. [`race_at_rival_limit`] runs at that limit. The
+//!    races of two to five hosts at random distances have round trips of up to 24 ms, so a few of them exceed it.
 //! 4. The acquires of a set reach each node together. Otherwise, two sets can each win a key, and both give up.
 //!
 //! Retries after a split vote are random and limited in time, so the check is a [rate](super::winner_rate). Two
 //! limits hold for every request. Its retries add at most about one node timeout, and if one lock refuses it on a
 //! majority, it sends one acquire for each key to each node.
+//!
+//! The races in a crowd and those with a wait timeout are outside the promise. Each checks one rule that separates rivals after a
+//! split vote, in a deployment where many races have no winner without that rule.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,18 +35,28 @@ use crate::{
 const RACES_PER_SCHEDULE: usize = 8;
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const TTL: Duration = Duration::from_secs(10);
+/// The round trips that must fit in the node timeout, according to promise 11.
+const MIN_ROUND_TRIPS: u64 = 20;
+const ROUND_TRIPS_PER_RIVAL: u64 = 5;
+const ROUND_TRIPS_PER_RIVAL_WITH_HUNG_NODE: u64 = 10;
+/// A search has up to eight attempts and scans, with no delay in between. Rivals at equal distances can split the votes in all.
+const MAX_SEARCH_ROUND_TRIPS: u32 = 16;
+const NO_WAIT: [Wait; 2] = [Wait::Never, Wait::For(Duration::ZERO)];
+const ZONE_DISTANCE: Duration = Duration::from_millis(10);
 
 /// A deployment in which hosts race, and its current fault.
 struct Racing {
     deployment: Deployment,
     failed_nodes: Vec<usize>,
     fault: Option<Fault>,
+    /// The time that the first search of a group may take, before the time for retries begins.
+    first_search_time: Duration,
 }
 
 pub(super) async fn race_on_healthy_nodes(sim: Arc<Sim>) {
     let racing = Racing::new(sim).await;
     for _ in 0..RACES_PER_SCHEDULE {
-        racing.race().await;
+        racing.race_for_random_subject().await;
     }
 }
 
@@ -51,36 +65,94 @@ pub(super) async fn race_with_failed_minority(sim: Arc<Sim>) {
     for _ in 0..RACES_PER_SCHEDULE {
         // In the first race after a failure, the managers have not detected it yet.
         if racing.fault.is_none() || sim.rng.chance(30) {
-            racing.fail_new_minority().await;
+            racing.fail_new_minority(&[Fault::Stop, Fault::Hang]).await;
         }
-        racing.race().await;
+        racing.race_for_random_subject().await;
+    }
+}
+
+/// The hosts are as far from the other zones as promise 11 allows for their number.
+pub(super) async fn race_at_rival_limit(sim: Arc<Sim>) {
+    let mut racing = Racing::new(sim.clone()).await;
+    if sim.rng.chance(80) {
+        racing.fail_new_minority(&[Fault::Stop, Fault::Hang]).await;
+    }
+    let per_rival = match racing.fault {
+        Some(Fault::Hang) => ROUND_TRIPS_PER_RIVAL_WITH_HUNG_NODE,
+        _ => ROUND_TRIPS_PER_RIVAL,
+    };
+    let round_trips = MIN_ROUND_TRIPS.max(per_rival * sim.plan.processes as u64);
+    let timeout_ms = u64::try_from(NODE_TIMEOUT.as_millis()).expect("fits in u64");
+    let distance = Duration::from_millis(timeout_ms / round_trips / 2);
+    racing.deployment.place_in_zones(distance);
+    racing.first_search_time = 2 * distance * MAX_SEARCH_ROUND_TRIPS;
+    for _ in 0..2 {
+        racing.race_without_waiting(*sim.rng.pick(&Subject::WITHOUT_LEADER)).await;
+    }
+}
+
+/// The few requests that got a vote must retry before the others.
+pub(super) async fn race_in_crowd(sim: Arc<Sim>) {
+    let racing = Racing::new(sim).await;
+    racing.deployment.place_in_zones(ZONE_DISTANCE);
+    racing.race_without_waiting(Subject::Lock).await;
+}
+
+/// A waiter that backs off after a split must make no last poll. There is only one race, because later ones could
+/// use its subscriptions, and a subscribed waiter makes none anyway.
+pub(super) async fn race_with_wait_on_healthy_nodes(sim: Arc<Sim>) {
+    let racing = Racing::new(sim).await;
+    racing.deployment.place_in_zones(ZONE_DISTANCE / 2);
+    racing.race(Subject::Lock, Wait::For(Duration::from_millis(50))).await;
+}
+
+/// The last polls of two waiters with one vote each must be at random times.
+pub(super) async fn race_with_wait_beside_dead_node(sim: Arc<Sim>) {
+    let mut racing = Racing::new(sim).await;
+    racing.deployment.place_in_zones(ZONE_DISTANCE);
+    racing.fail_new_minority(&[Fault::Stop]).await;
+    for _ in 0..RACES_PER_SCHEDULE / 2 {
+        racing.race(Subject::Lock, Wait::For(Duration::from_millis(200))).await;
     }
 }
 
 impl Racing {
     async fn new(sim: Arc<Sim>) -> Self {
         let deployment = Deployment::start(sim, |builder| builder.node_timeout(NODE_TIMEOUT)).await;
-        Self { deployment, failed_nodes: Vec::new(), fault: None }
+        Self {
+            deployment,
+            failed_nodes: Vec::new(),
+            fault: None,
+            first_search_time: Duration::ZERO,
+        }
     }
 
-    async fn fail_new_minority(&mut self) {
+    /// Ends the current fault, and injects one of `faults`.
+    async fn fail_new_minority(&mut self, faults: &[Fault]) {
         let deployment = &self.deployment;
         deployment.recover(&self.failed_nodes);
         sleep(RECONNECT_TIME).await;
         deployment.connect().await;
-        let fault = *deployment.sim.rng.pick(&[Fault::Stop, Fault::Hang]);
+        let fault = *deployment.sim.rng.pick(faults);
         (self.failed_nodes, self.fault) = (deployment.random_minority(), Some(fault));
         deployment.fail(&self.failed_nodes, fault);
     }
 
-    async fn race(&self) {
-        let Deployment { sim, hosts, .. } = &self.deployment;
-        let subject = match Subject::draw(sim) {
+    async fn race_for_random_subject(&self) {
+        let subject = match Subject::draw(&self.deployment.sim) {
             Subject::Leader => Subject::Lock,
             subject => subject,
         };
+        self.race_without_waiting(subject).await;
+    }
+
+    async fn race_without_waiting(&self, subject: Subject) {
+        self.race(subject, *self.deployment.sim.rng.pick(&NO_WAIT)).await;
+    }
+
+    async fn race(&self, subject: Subject, wait: Wait) {
+        let Deployment { sim, hosts, .. } = &self.deployment;
         let request = Request { subject, ttl: TTL, upkeep: Upkeep::Extend };
-        let wait = *sim.rng.pick(&[Wait::Never, Wait::For(Duration::ZERO)]);
         while subject.keys().iter().any(|key| self.refusing_nodes(key, Role::Writer) > 0) {
             sleep(SETTLE_TIME).await;
         }
@@ -94,7 +166,10 @@ impl Racing {
         sim.trace.log("race", if has_winner { "has a winner" } else { "has NO WINNER" });
         sim.oracle.record_race(subject, has_winner);
         sleep(SETTLE_TIME).await;
-        if let Some((loser, _)) = hosts.iter().zip(&results).find(|(_, guards)| guards.is_empty()) {
+        if NO_WAIT.contains(&wait)
+            && let Some((loser, _)) =
+                hosts.iter().zip(&results).find(|(_, guards)| guards.is_empty())
+        {
             self.check_refusal(request, loser, wait).await;
         }
         for (host, guards) in hosts.iter().zip(results) {
@@ -107,18 +182,18 @@ impl Racing {
     async fn send_in_time(&self, request: Request, host: &Host, wait: Wait) -> Vec<LockGuard> {
         let (sim, started) = (&self.deployment.sim, now());
         let guards = request.send(sim, host, wait).await;
-        // Without retries, a request waits for a hung node once, or once for each slot of a semaphore.
-        let timeouts = match (self.fault, request.subject) {
-            (Some(Fault::Hang), Subject::Permits(slots)) => {
-                u32::try_from(slots).expect("fits in u32")
-            }
-            (Some(Fault::Hang), _) => 1,
+        // Without retries, a request waits for a hung node once, or once for each lock of a group.
+        let timeouts = match self.fault {
+            Some(Fault::Hang) => u32::try_from(request.subject.capacity()).expect("fits in u32"),
             _ => 0,
         };
-        let (elapsed, limit) = (now() - started, NODE_TIMEOUT * (timeouts + 1) + SETTLE_TIME);
+        let is_group = matches!(request.subject, Subject::Permits(_) | Subject::Any);
+        let search_time = if is_group { self.first_search_time } else { Duration::ZERO };
+        let (elapsed, limit) =
+            (now() - started, NODE_TIMEOUT * (timeouts + 1) + search_time + SETTLE_TIME);
         sim.oracle.check(elapsed <= limit, || {
             let (name, subject, fault) = (&host.process.name, request.subject, self.fault);
-            format!("{name}: a request that does not wait took {elapsed:?}, limit {limit:?}; {subject:?}, {fault:?}")
+            format!("{name}: a request took {elapsed:?}, limit {limit:?}; {subject:?}, {fault:?}")
         });
         guards
     }

@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use super::subject::Subject;
+use super::{Scenario, subject::Subject};
 use crate::simulation::plan::Kind;
 
-/// How many of a thousand races must have a winner.
-const MIN_WINS_PER_THOUSAND: u64 = 990;
 const MAX_REPORTED_SEEDS: usize = 10;
 
 /// The races of one schedule: the subject of each, and whether it had a winner.
@@ -51,7 +49,7 @@ impl WinnerRate {
             eprintln!(
                 "{kind:?}, {subject:?}: no winner in {without_winner} of {total} races, seeds {seeds:?}"
             );
-            if *without_winner > (total * (1_000 - MIN_WINS_PER_THOUSAND)).div_ceil(1_000) {
+            if *without_winner > (total * (1_000 - min_wins_per_thousand(kind))).div_ceil(1_000) {
                 too_low.push(subject);
             }
         }
@@ -59,5 +57,15 @@ impl WinnerRate {
             too_low.is_empty(),
             "{kind:?}: too few winners for {too_low:?}; REDLATCH_SEED=n replays a seed"
         );
+    }
+}
+
+/// How many of a thousand races must have a winner. Promise 11 covers neither a crowd nor a short wait.
+const fn min_wins_per_thousand(kind: Kind) -> u64 {
+    match kind {
+        Kind::Progress(
+            Scenario::RaceInCrowd | Scenario::RaceWithWait | Scenario::RaceWithWaitAndDeadNode,
+        ) => 970,
+        _ => 990,
     }
 }
