@@ -344,9 +344,7 @@ impl Connector {
             #[cfg(feature = "cluster")]
             Self::Cluster(cluster) => url::names(cluster.servers()),
             #[cfg(feature = "sentinel")]
-            Self::Sentinel(sentinel) => {
-                format!("{}/{}", url::names(sentinel.sentinels()), sentinel.master_name())
-            }
+            Self::Sentinel(sentinel) => sentinel.name(),
             #[cfg(feature = "deadpool")]
             Self::Pool(pool) => pool::address_of(pool).unwrap_or_else(|| "pool".to_owned()),
             #[cfg(all(feature = "cluster", feature = "deadpool"))]

@@ -18,6 +18,8 @@
 mod certificate;
 #[path = "../topology/cluster_fixture.rs"]
 mod cluster_fixture;
+#[path = "../topology/sentinel_fixture.rs"]
+mod sentinel_fixture;
 #[path = "../support/mod.rs"]
 mod support;
 

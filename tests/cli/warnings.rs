@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::process::{Finished, Running, redlatch, run, run_on};
+use crate::sentinel_fixture::Sentinels;
 use crate::support::Server;
 use crate::workdir::WorkDir;
 
@@ -82,6 +83,22 @@ async fn verbose_run_reports_failure_and_recovery_of_node() {
     running.wait_for_stderr(&format!("{}: node unreachable", servers[2].name())).await;
     servers[2].restart();
     running.wait_for_stderr(&format!("{}: node reachable again", servers[2].name())).await;
+    std::fs::write(workdir.path("stop"), "").unwrap();
+    running.finish().await.assert_code(0);
+}
+
+#[tokio::test]
+async fn verbose_run_reports_sentinel_failover_with_addresses() {
+    let (workdir, fixture) = (WorkDir::new(), Sentinels::start());
+    let (url, script) = (fixture.node_url(), "while ! test -e stop; do sleep 0.02; done");
+    let args = ["--nodes", &url, "-v", "run", "--ttl", "10m", "k", "sh", "-c", script];
+    let mut running = Running::start(workdir.apply_to(&mut redlatch(&[], &args)));
+    running.wait_for_stderr("acquired k").await;
+    fixture.wait_for_replication("k");
+    fixture.fail_over();
+    let [old, new] = fixture.servers.each_ref().map(Server::name);
+    let line = format!("{}: master changed from {old} to {new}", fixture.name());
+    running.wait_for_stderr(&line).await;
     std::fs::write(workdir.path("stop"), "").unwrap();
     running.finish().await.assert_code(0);
 }

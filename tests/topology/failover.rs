@@ -8,7 +8,9 @@ use crate::cluster_fixture::{Cluster, replication_info, wait_until};
 use crate::contention::Contenders;
 use crate::notices::has_subscriber;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels, fixed_sentinel, role};
-use crate::support::{Events, MAX_WAIT, Proxy, Server, eventually, millis, secs, with_timeout};
+use crate::support::{
+    Events, MAX_WAIT, Proxy, Server, Trace, eventually, millis, secs, with_timeout,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_and_waiters_survive_cluster_failover() {
@@ -137,6 +139,46 @@ async fn idle_manager_follows_higher_epoch_and_ignores_stale_sentinels() {
     assert_locks_on(&manager, &fixture.new).await;
     fixture.new.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     assert_locks_on(&manager, &fixture.new).await;
+}
+
+#[tokio::test]
+async fn new_master_is_logged_once_for_command_and_pubsub_connections() {
+    let (fixture, trace) = (SplitBrain::start(), Trace::start());
+    let manager = fixture.manager();
+    for server in [&fixture.old, &fixture.new] {
+        assert!(server.foreign_lock("k", "other", secs(600)));
+    }
+    let waiter = tokio::spawn(manager.lock("k").acquire());
+    eventually("the waiter subscribes", async || has_subscriber(&fixture.old)).await;
+    assert_eq!(logged_master_changes(&trace), [[""; 3]; 0]);
+    fixture.report_new_master(0);
+    eventually("the subscription moves", async || has_subscriber(&fixture.new)).await;
+    eventually("the attempts move", async || has_lock_client(&fixture.new)).await;
+    let node = Node::open(fixture.url()).unwrap().name().to_owned();
+    assert_eq!(logged_master_changes(&trace), [[node, fixture.old.name(), fixture.new.name()]]);
+    waiter.abort();
+}
+
+#[tokio::test]
+async fn new_epoch_of_same_master_is_not_logged() {
+    let (fixture, trace) = (SplitBrain::start(), Trace::start());
+    let manager = fixture.manager();
+    assert_locks_on(&manager, &fixture.old).await;
+    let newer = fixed_sentinel(&fixture.old, 5);
+    fixture.proxies[0].set_upstream(&newer);
+    fixture.proxies[0].disconnect_all();
+    wait_for_more_polls(&newer).await;
+    assert_locks_on(&manager, &fixture.old).await;
+    assert_eq!(logged_master_changes(&trace), [[""; 3]; 0]);
+}
+
+/// The fields `node`, `from` and `to` of each info line `master changed`.
+fn logged_master_changes(trace: &Trace) -> Vec<[String; 3]> {
+    let events = trace.events().into_iter();
+    events
+        .filter(|event| event.level == "INFO" && event.fields["message"] == "master changed")
+        .map(|event| ["node", "from", "to"].map(|name| event.fields[name].clone()))
+        .collect()
 }
 
 #[tokio::test]

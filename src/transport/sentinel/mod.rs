@@ -47,8 +47,10 @@ use super::{
     url,
 };
 use crate::{
+    logging,
     protocol::error::Failure,
     rt::{self, lock, timeout::stall_tolerant_timeout},
+    targets,
 };
 
 /// The longest time that a connect waits for the remaining Sentinels once a majority agrees on the master.
@@ -105,6 +107,11 @@ impl Sentinel {
 
     pub(super) fn master_name(&self) -> &str {
         &self.master_name
+    }
+
+    /// The name of the node: the addresses of the Sentinels, followed by the master name.
+    pub(super) fn name(&self) -> String {
+        format!("{}/{}", url::names(&self.sentinels), self.master_name)
     }
 
     /// The host of the master, if a connect has found it and its DNS lookup is still running.
@@ -282,8 +289,15 @@ impl Sentinel {
         candidates.into_iter().find(|master| !tried.contains(&master.address))
     }
 
+    /// Records the chosen master, and logs a change of its address. All connections share the record, so only the first
+    /// one to detect a failover logs it.
     fn remember_master(&self, master: &Master) {
-        *lock(&self.last_master) = Some(master.clone());
+        let previous = lock(&self.last_master).replace(master.clone());
+        if let Some(previous) = previous.filter(|previous| previous.address != master.address) {
+            let [from, to] = [&previous.address, &master.address]
+                .map(|(host, port)| url::host_and_port(host, *port));
+            logging::info!(target: targets::NODE, node = %self.name(), %from, %to, "master changed");
+        }
     }
 
     /// Returns once the Sentinels have replaced `current`. Failed polls never make it return.

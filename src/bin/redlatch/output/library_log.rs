@@ -37,7 +37,11 @@ impl Subscriber for Forwarder {
     fn event(&self, event: &tracing::Event<'_>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let Fields { node, message, url_part, cause } = fields;
+        let Fields { node, message, url_part, cause, from, to } = fields;
+        let message = match (from, to) {
+            (Some(from), Some(to)) => format!("{message} from {from} to {to}"),
+            _ => message,
+        };
         match (url_part, cause) {
             (Some(part), _) => {
                 self.reporter.warn_about_setting(format!("{node}: {message}: {part}"));
@@ -72,6 +76,9 @@ struct Fields {
     /// The part of a URL that has no effect. Only the warning about such a part has this field.
     url_part: Option<String>,
     cause: Option<String>,
+    /// The addresses of the old and the new master after a failover.
+    from: Option<String>,
+    to: Option<String>,
 }
 
 impl Visit for Fields {
@@ -82,6 +89,8 @@ impl Visit for Fields {
             "message" => self.message = text,
             "part" => self.url_part = Some(text),
             "cause" => self.cause = Some(text),
+            "from" => self.from = Some(text),
+            "to" => self.to = Some(text),
             _ => {}
         }
     }
