@@ -201,7 +201,7 @@ impl NoWaitRetries {
     fn should_retry(&self, failure: &AttemptError) -> bool {
         let error = &failure.error;
         let may_be_own_key = self.was_interrupted && error.is_contended() && !error.is_done();
-        failure.is_split || !self.has_chosen_owner && (is_interrupted(error) || may_be_own_key)
+        failure.may_be_free() || !self.has_chosen_owner && (is_interrupted(error) || may_be_own_key)
     }
 
     /// Returns the next attempt, or the failure that ends the request.
@@ -219,7 +219,7 @@ impl NoWaitRetries {
         let should_retry = self.should_retry(&failure);
         self.was_interrupted |= is_interrupted(error);
         let skipped_nodes =
-            if failure.is_split { failure.failed_nodes } else { NodeSet::default() };
+            if failure.may_be_free() { failure.failed_nodes } else { NodeSet::default() };
         // A retry leaves nodes out and may be cut short, so its node errors matter only if they show a new outage.
         let is_inconclusive = error.is_unavailable() && (should_retry || now >= deadline);
         let earlier = self.reported_failure.take().filter(|_| is_inconclusive);

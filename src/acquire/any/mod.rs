@@ -103,8 +103,9 @@ struct Failures {
     yield_failure: Option<AttemptError>,
     /// Whether any failure suggests a retry soon, or lacks a notice. The other hints are not merged.
     hints: Hints,
-    /// Whether a lock may be free although the search did not get it, because other attempts blocked it.
+    /// Whether the votes for any lock were split.
     is_split: bool,
+    is_inconclusive: bool,
     /// The health seen by the attempts that found their lock held: `Available` if any of them reached a majority, and
     /// otherwise the first outage that any of them observed.
     health: Option<QuorumHealth>,
@@ -149,7 +150,7 @@ impl Failures {
     /// Records that the search has ended before it knew that every lock is held.
     const fn mark_inconclusive(&mut self) {
         self.hints.retry_soon = true;
-        self.is_split = true;
+        self.is_inconclusive = true;
     }
 
     #[expect(clippy::expect_used, reason = "a group has keys, and each was refused")]
@@ -159,7 +160,13 @@ impl Failures {
         let hints = Hints { has_yielded: failure.hints.has_yielded, ..self.hints };
         let is_contended = failure.error.is_contended();
         let health = self.health.filter(|_| is_contended).unwrap_or(failure.health);
-        AttemptError { hints, is_split: self.is_split, health, ..failure }
+        AttemptError {
+            hints,
+            is_split: self.is_split,
+            is_search_inconclusive: self.is_inconclusive,
+            health,
+            ..failure
+        }
     }
 }
 

@@ -176,6 +176,16 @@ fn merged_failure_is_not_split_among_others() {
     assert!(failure.is_split && !failure.hints.is_split_among_others);
 }
 
+/// A waiter would lose its last poll, although a search can stay inconclusive for as long as a cluster's shard is down.
+#[test]
+fn inconclusive_search_is_not_a_split() {
+    let mut merged = Failures::default();
+    merged.add(held("a", 1, QuorumHealth::Available));
+    merged.mark_inconclusive();
+    let failure = merged.into_error();
+    assert!(failure.hints.retry_soon && failure.may_be_free() && !failure.is_split);
+}
+
 /// An error on a key still applies after a rescan, but the holder of a key may have released it.
 #[test]
 fn clear_contended_keeps_other_errors() {
