@@ -4,8 +4,8 @@
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
-//! They run on three or five nodes, and those for waiters and recovery also on one. Each process is at a different distance from each
-//! node, and uses the public API.
+//! They run on three or five nodes, and those for waiters and recovery also on one. Each process is beside one node and
+//! farther from the others, and uses the public API.
 //!
 //! `scripts/test --simulation progress_` runs them all, and `progress_waits` those for waiters.
 

@@ -178,24 +178,33 @@ impl Racing {
         sleep(SETTLE_TIME).await;
     }
 
-    /// Sends the request, and checks that its retries add no more than about one node timeout.
+    /// Sends the request, and checks that it ends within its [`time_limit`](Self::time_limit).
     async fn send_in_time(&self, request: Request, host: &Host, wait: Wait) -> Vec<LockGuard> {
         let (sim, started) = (&self.deployment.sim, now());
         let guards = request.send(sim, host, wait).await;
-        // Without retries, a request waits for a hung node once, or once for each lock of a group.
-        let timeouts = match self.fault {
-            Some(Fault::Hang) => u32::try_from(request.subject.capacity()).expect("fits in u32"),
-            _ => 0,
-        };
-        let is_group = matches!(request.subject, Subject::Permits(_) | Subject::Any);
-        let search_time = if is_group { self.first_search_time } else { Duration::ZERO };
-        let (elapsed, limit) =
-            (now() - started, NODE_TIMEOUT * (timeouts + 1) + search_time + SETTLE_TIME);
+        let (elapsed, limit) = (now() - started, self.time_limit(request.subject, wait));
         sim.oracle.check(elapsed <= limit, || {
             let (name, subject, fault) = (&host.process.name, request.subject, self.fault);
             format!("{name}: a request took {elapsed:?}, limit {limit:?}; {subject:?}, {fault:?}")
         });
         guards
+    }
+
+    /// The wait timeout or, for a request that does not wait, its first attempt and about one node timeout for retries.
+    fn time_limit(&self, subject: Subject, wait: Wait) -> Duration {
+        if let Wait::For(timeout) = wait
+            && !timeout.is_zero()
+        {
+            return timeout;
+        }
+        // Without retries, a request waits for a hung node once, or once for each lock of a group.
+        let timeouts = match self.fault {
+            Some(Fault::Hang) => u32::try_from(subject.capacity()).expect("fits in u32"),
+            _ => 0,
+        };
+        let is_group = matches!(subject, Subject::Permits(_) | Subject::Any);
+        let search_time = if is_group { self.first_search_time } else { Duration::ZERO };
+        NODE_TIMEOUT * (timeouts + 1) + search_time + SETTLE_TIME
     }
 
     /// Checks that a request is not retried if the winners have all of its keys on a majority of working nodes.
