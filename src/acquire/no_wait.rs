@@ -4,9 +4,9 @@
 //! up then, nobody would get the free lock. So a split is retried after a random delay, whereas a refusal by one lock
 //! on a majority is final.
 //!
-//! Many rivals that draw their delays from the same window would split the votes again and again. But at most one request for
-//! each node has a vote, so a request without one adds a window to its delay, and those few retry first. The search of a
-//! group has attempts on several keys, and adds nothing.
+//! Many rivals that draw their delays from the same window would split the votes again and again. Only a few of them can have
+//! a vote, so the others add one window to their delay, and the requests with a vote retry first. The search of a group has
+//! attempts on several keys, and adds nothing.
 //!
 //! A holder looks like a split if one of its nodes is down and the others are no majority. The retries therefore end
 //! after one node timeout or [`MAX_RETRY_TIME`], which limits the number of rivals in promise 11 (docs/proofs.md).

@@ -202,7 +202,7 @@ impl LockRequest {
     ///
     /// A holder's refusal takes one round trip. If simultaneous requests split the votes of a quorum, they try again
     /// after a random delay, so that one of them gets the lock,
-    /// [unless there are too many](crate::guide::proofs#promise-11-a-free-lock-has-a-winner). That adds up to about one
+    /// [unless there are too many](crate::guide::proofs#promise-11-a-free-lock-has-a-winner). The retries add up to about one
     /// [node timeout](crate::LockManagerBuilder::node_timeout) or 2 s, whichever is less. A holder costs the same time
     /// if the nodes that reply do not show it on a majority. Votes that are split among readers count as a holder. A
     /// refused connection fails at once.

@@ -50,9 +50,9 @@ macro_rules! setters {
         /// the timeout. It can miss a release after that. A reader or `acquire_or_extend` that is still queued behind another
         /// waiter of its manager does not make this attempt.
         ///
-        /// After rivals have split the votes of a quorum, that attempt is made at a random time, or replaced by a random
-        /// back-off, so that they do not collide again. An attempt whose votes are split waits for a hung node. A race beside
-        /// one therefore needs at least twice the [node timeout](crate::LockManagerBuilder::node_timeout), or more with many rivals.
+        /// While the votes of a quorum are split, attempts at random times replace that one, so that rivals do not collide
+        /// again. An attempt whose votes are split waits for a hung node. A race beside one therefore needs at least twice the
+        /// [node timeout](crate::LockManagerBuilder::node_timeout), or more with many rivals.
         ///
         /// The timeout also limits the wait during an [outage](crate::LockManagerBuilder::outage_patience).
         ///
