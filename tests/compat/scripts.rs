@@ -45,13 +45,22 @@ const EARLIEST: Version = version!("958c975");
 const V31F0091: Version = version!("31f0091");
 /// The first version with request IDs, turns and readers.
 const V2D7E34E: Version = version!("2d7e34e", "turn", "holder");
-/// The later baselines have the same scripts.
+/// The baselines up to f95a85cf have the same scripts.
 const E6CCB6A: Version = Version {
     touch: script!("e6ccb6a", "holder", "touch"),
     ..version!("e6ccb6a", "turn", "holder")
 };
-const VERSIONS: [Version; 5] = [E6CCB6A, V2D7E34E, V31F0091, B898D96, EARLIEST];
-const VERSIONS_WITH_TURNS: [VersionWithTurns; 2] = [
+const D9736FED: Version = Version {
+    touch: concat!(script!("e6ccb6a", "holder"), script!("d9736fed", "touch")),
+    ..E6CCB6A
+};
+const VERSIONS: [Version; 6] = [D9736FED, E6CCB6A, V2D7E34E, V31F0091, B898D96, EARLIEST];
+const VERSIONS_WITH_TURNS: [VersionWithTurns; 3] = [
+    VersionWithTurns {
+        version: D9736FED,
+        shared: concat!(script!("e6ccb6a", "turn", "holder"), script!("d9736fed", "shared")),
+        leave: script!("e6ccb6a", "leave"),
+    },
     VersionWithTurns {
         version: E6CCB6A,
         shared: script!("e6ccb6a", "turn", "holder", "shared"),
