@@ -121,7 +121,9 @@ const NOTES: &str = "\
   over all servers. Allocations are counted in a separate, untimed lap.
 - `bare`: `SET key token NX PX` and `EVALSHA` of a compare-and-delete on one shared multiplexed connection. On a quorum
   it sends to all nodes at once and continues at a majority. It waits by retrying without a delay. All contenders use
-  `TCP_NODELAY`, except for `rslock (Nagle)`, which has the default socket options of rslock and redis-rs.
+  `TCP_NODELAY`, except for `rslock (Nagle)` and `redlatch (pool)`, which have the default socket options of redis-rs.
+- `redlatch (pool)`: a deadpool-redis pool with its default settings, so without release notices. All other rows of
+  redlatch are for URLs.
 - `bare (again)`: a second, identical client. The distance of its ratios from 1 shows the measurement noise.
 - spawned: the caller is a task on a multi-threaded runtime; `tokio::main`: it is the main function of that runtime;
   one thread: it is the main function of a current-thread runtime.

@@ -6,6 +6,7 @@ mod executor;
 use std::{future::Future, time::Duration};
 
 use redis::{IntoConnectionInfo, TlsCertificates};
+use redlatch::deadpool_redis::{Config, Pool, Runtime};
 use redlatch_bench::certificate;
 
 use self::bare::Bare;
@@ -22,6 +23,8 @@ pub enum Kind {
     /// Uses the blocking API on a thread without a runtime.
     RedlatchBlocking,
     RedlatchDrop,
+    /// On deadpool-redis pools with their default settings, so without release notices and `TCP_NODELAY`.
+    RedlatchPool,
     RedlatchUnfenced,
     Rslock,
     /// rslock as its own constructor connects it, which leaves Nagle's algorithm on.
@@ -50,6 +53,7 @@ impl Kind {
             Self::Redlatch => "redlatch",
             Self::RedlatchBlocking => "redlatch (blocking)",
             Self::RedlatchDrop => "redlatch (drop)",
+            Self::RedlatchPool => "redlatch (pool)",
             Self::RedlatchUnfenced => "redlatch (unfenced)",
             Self::Rslock => "rslock",
             Self::RslockNagle => "rslock (Nagle)",
@@ -65,9 +69,11 @@ impl Kind {
             | Self::Rslock
             | Self::RslockNagle
             | Self::RedlatchUnfenced => command == "set",
-            Self::Redlatch | Self::RedlatchBlocking | Self::RedlatchDrop | Self::AsyncRedisLock => {
-                false
-            }
+            Self::Redlatch
+            | Self::RedlatchBlocking
+            | Self::RedlatchDrop
+            | Self::RedlatchPool
+            | Self::AsyncRedisLock => false,
         }
     }
 
@@ -100,6 +106,9 @@ impl Locks {
             Kind::Bare | Kind::BareAgain => Self::Bare(Bare::connect(clients(urls)?).await?),
             Kind::Redlatch | Kind::RedlatchBlocking | Kind::RedlatchDrop => {
                 Self::Redlatch(redlatch(urls)?.build()?)
+            }
+            Kind::RedlatchPool => {
+                Self::Redlatch(redlatch::LockManager::quorum(pools(urls)?).build()?)
             }
             Kind::RedlatchUnfenced => Self::Redlatch(redlatch(urls)?.unfenced().build()?),
             Kind::Rslock => Self::Rslock(rslock::LockManager::from_clients(clients(urls)?)),
@@ -273,6 +282,10 @@ fn redlatch(urls: &[String]) -> Outcome<redlatch::LockManagerBuilder> {
         nodes.push(if is_tls(url) { node.with_ca(certificate::pem()?) } else { node });
     }
     Ok(redlatch::LockManager::quorum(nodes))
+}
+
+fn pools(urls: &[String]) -> Outcome<Vec<Pool>> {
+    urls.iter().map(|url| Ok(Config::from_url(url).create_pool(Some(Runtime::Tokio1))?)).collect()
 }
 
 /// Creates clients with `TCP_NODELAY`, so that socket options do not skew the comparison.

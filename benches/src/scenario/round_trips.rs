@@ -73,7 +73,8 @@ impl Operation {
 
     /// The other libraries have neither semaphores nor sets of locks.
     fn supports(self, kind: Kind) -> bool {
-        kind.is_redlatch() || !matches!(self, Self::Permit | Self::LockAll)
+        matches!(kind, Kind::Redlatch | Kind::RedlatchPool)
+            || !matches!(self, Self::Permit | Self::LockAll)
     }
 
     async fn time(self, pair: [Contender; 2], release_delay: Duration) -> Outcome<Duration> {
@@ -130,8 +131,8 @@ impl Series {
     }
 }
 
-const KINDS: [Kind; 3] = [Kind::Redlatch, Kind::Rslock, Kind::AsyncRedisLock];
-const QUORUM_KINDS: [Kind; 2] = [Kind::Redlatch, Kind::Rslock];
+const KINDS: [Kind; 4] = [Kind::Redlatch, Kind::RedlatchPool, Kind::Rslock, Kind::AsyncRedisLock];
+const QUORUM_KINDS: [Kind; 3] = [Kind::Redlatch, Kind::RedlatchPool, Kind::Rslock];
 /// Long enough that CPU time is a small part of a round trip.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(5);
 /// Long enough that the waiter is already waiting when the holder releases.
