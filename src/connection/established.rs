@@ -150,7 +150,7 @@ impl Connection {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Sends a copy of `release` on this retired connection, if an unanswered command of the same claim may still set
+    /// Sends `release` as an undo on this retired connection, if an unanswered command of the same claim may still set
     /// the key.
     pub(super) fn send_undo(&self, release: &ClaimCommand) {
         let mut pipeline = lock(&self.pipeline);

@@ -12,7 +12,7 @@
 //! A connection that breaks, stops replying or leads to a demoted master is *retired*, and the next request opens
 //! another. The server may still execute what was sent on a retired connection. So a retired connection is kept open
 //! for its [`Retention`](pipeline::Retention). When a claim is released while its acquire or extend is unanswered on a
-//! retired connection, a copy of the release (an *undo*) is sent on that connection too. A connection is *broken* once no
+//! retired connection, the release is sent on that connection too, as an *undo*. A connection is *broken* once no
 //! more replies can arrive.
 //!
 //! A bug in these files can let in two holders:

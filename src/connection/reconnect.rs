@@ -3,7 +3,8 @@
 //!
 //! A *health check* is a `PING` on a connection that has been idle. Requests wait for it, and it needs a runtime. But a
 //! program may exit or block its thread right after it drops a guard. So a *copy* of that guard's release is written on the
-//! idle connection at once, while the original waits in case that connection is dead.
+//! idle connection at once, while the original waits in case that connection is dead. There is no copy on a connection
+//! through redis-rs, or if [`MAX_RELEASE_COPIES`] requests or one for the same key are already waiting.
 //!
 //! A connection is retired when it breaks, after several consecutive timeouts, when a reply does not match its request,
 //! or when a single server replies that it is demoted or that the login is gone (see [`dispatch`](super::dispatch)). The
@@ -220,7 +221,7 @@ impl ConnectionState {
             .is_some_and(|current| current.connection_id == connection_id && current.is_open())
     }
 
-    /// If `request` is a release, sends a copy on each retired connection that needs an undo. A release on another
+    /// If `request` is a release, sends it on each retired connection that needs an undo. A release on another
     /// connection could overtake the acquire that it undoes (safety rule 2 in docs/proofs.md).
     fn send_undos(&self, request: &OutgoingRequest) {
         if let Some(release) = request.as_release() {

@@ -40,7 +40,7 @@ pub(super) struct ClaimCommand {
     pub(super) turn_key: TurnKey,
     /// The random ID that the script's reply must echo.
     pub(super) request_id: RequestId,
-    /// Whether this is the copy of a release for a retired connection. The original release goes to the current
+    /// Whether this is a release for a retired connection. The original release goes to the current
     /// connection, and only the reply to the original counts towards a majority.
     pub(super) is_undo: bool,
 }
@@ -143,7 +143,7 @@ impl ClaimCommand {
         self.claim.may_send(self.command())
     }
 
-    /// Copies this release for a retired connection. The script is sent as text, because a NOSCRIPT error might never
+    /// Returns this release as an undo for a retired connection. The script is sent as text, because a NOSCRIPT error might never
     /// arrive on that connection, and the release would then not be retried.
     pub(super) fn to_undo(&self) -> Self {
         Self {
