@@ -47,7 +47,7 @@
 //!
 //! 1. [`LockManager`] connects to the nodes. Create one with [`single`](LockManager::single) or
 //!    [`quorum`](LockManager::quorum), and clone it. Specify each node as a URL, a `deadpool_redis`
-//!    [pool](guide::configuration#nodes), or a [`Node`] for more settings.
+//!    [pool](guide::configuration#pools), or a [`Node`] for more settings.
 //! 2. [`LockRequest`], from [`lock`](LockManager::lock), sets how long to hold the lock and how long to wait for it.
 //!    With [`shared`](LockRequest::shared), several readers can hold the lock together. Send the request with
 //!    [`acquire`](LockRequest::acquire), [`try_acquire`](LockRequest::try_acquire) or [`run`](LockRequest::run).

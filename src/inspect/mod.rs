@@ -270,7 +270,8 @@ impl LockStatus {
 
     /// Returns how many processes wait for the lock or watch it, if that is known. Only a status from
     /// [`LockManager::list`](crate::LockManager::list) has this count. It is not available from a cluster, from an
-    /// in-memory node, or if the Redis user may not run `PUBSUB`.
+    /// in-memory node, or if the Redis user may not run `PUBSUB`. It includes the waiters for the same key in other
+    /// databases, because all databases of a server share their channels.
     ///
     /// ```
     /// # use redlatch::LockManager;

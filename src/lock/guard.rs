@@ -87,7 +87,7 @@ use crate::{
 /// up, the release reaches each node before any later command of the same manager, so you can take the lock again at
 /// once. If the manager's runtime has shut down, no release is sent, and the lock expires with its TTL.
 ///
-/// On [a pool or another connection through redis-rs](crate::guide::configuration#nodes), a drop's release needs the runtime:
+/// On [a pool or another connection through redis-rs](crate::guide::configuration#pools), a drop's release needs the runtime:
 /// it waits while the thread blocks, and is usually lost at an exit. With several guards, an exit can lose some releases on any
 /// connection. So await `release` before blocking work, and [`close`](crate::LockManager::close) before the program exits.
 #[doc(alias("lease", "mutex"))]
@@ -431,8 +431,10 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken by another owner, so the work
-    /// was not protected to its end. [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time,
-    /// and the guard was still valid when the release began.
+    /// was not protected to its end. For an [unfenced](crate::LockRequest::unfenced) lock or a
+    /// [reader](crate::LockRequest::shared) on a cluster, it can also follow a successful release whose reply was lost.
+    /// [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time, and the guard was still valid
+    /// when the release began.
     /// [`Error::Config`](crate::Error::Config) outside a tokio runtime, where this method cannot wait for replies; the
     /// lock is then released in the background.
     ///

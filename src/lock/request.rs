@@ -159,7 +159,7 @@ impl LockRequest {
     }
 
     /// Takes the lock. Waits while another owner holds it, without a limit unless the request or its manager has a
-    /// [`wait_timeout`](Self::wait_timeout), or the [retry policy](Self::retry) sets one.
+    /// [`wait_timeout`](Self::wait_timeout). A [retry policy](Self::retry) can limit the attempts, but not the time.
     ///
     /// The lock expires after its [TTL](Self::ttl) unless you extend it or enable [`auto_renew`](Self::auto_renew), and
     /// its loss does not interrupt your work. [`run`](Self::run) handles both.
