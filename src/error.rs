@@ -65,7 +65,8 @@ pub enum Error {
         /// then `None`, and `retry_after` is how long the lock stays reserved if that waiter has crashed.
         yielded_to: Option<Waiter>,
     },
-    /// The lock is no longer yours: it has expired, or another owner has it.
+    /// The lock is no longer yours: it has expired, or another owner has it. In
+    /// [two cases](crate::LockGuard::release), a release whose reply was lost returns this too.
     #[error("lock {key:?} {}", not_held_cause(*is_token_shortened))]
     #[non_exhaustive]
     NotHeld {

@@ -349,7 +349,7 @@ impl Claim {
     }
 
     /// Requires another release on `node`, because a command may have set the key after the last one: a cluster has
-    /// resent it, or the copy of the release on a retired connection has failed.
+    /// resent it, or an undo on a retired connection has failed.
     pub(crate) fn require_release_retry(&self, node: usize) -> Wakeups {
         let release_progress = lock(&self.inner).state.require_release_retry(node);
         Wakeups {

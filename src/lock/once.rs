@@ -78,8 +78,8 @@ impl LockRequest {
     /// number of attempts does not shorten that wait, because it is replaced by the default policy.
     /// [`min_hold`](Self::min_hold) has no effect.
     ///
-    /// Without its own `wait_timeout`, this method fails at once in an outage, like [`try_acquire`](Self::try_acquire). A
-    /// restart of Redis at the scheduled time then loses the run.
+    /// Without its own `wait_timeout`, this method fails in an outage without waiting for its end, like
+    /// [`try_acquire`](Self::try_acquire). A restart of Redis at the scheduled time then loses the run.
     ///
     /// **This does not guarantee exactly-once execution.** The work can run again if the process dies between finishing
     /// the work and marking the key, if the lock is lost, if the mark does not reach a majority of nodes before the TTL

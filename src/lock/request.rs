@@ -175,8 +175,8 @@ impl LockRequest {
     ///
     /// - [`Error::WaitTimeout`] or [`Error::RetriesExhausted`] when the wait ends. Its source is the last failure.
     /// - [`Error::Unavailable`] when no majority of the nodes has answered for
-    ///   [`outage_patience`](crate::LockManagerBuilder::outage_patience), or at once if waiting does not help: for a
-    ///   wrong password, missing ACL permissions or a key of another type.
+    ///   [`outage_patience`](crate::LockManagerBuilder::outage_patience), unless the wait timeout ends first. Also
+    ///   at once if waiting does not help: for a wrong password, missing ACL permissions or a key of another type.
     /// - [`Error::ValidityExpired`] if three attempts in a row took so long that no validity was left of the TTL.
     /// - [`Error::Config`] for a key, TTL or interval out of range; [`Error::Closed`] once the manager is closed.
     ///
@@ -333,7 +333,7 @@ impl LockRequest {
     ///
     /// As [`acquire`](Self::acquire), and [`Error::Lost`] if the lock was lost while `work` ran or was already gone
     /// when it was released. In that case `work` is dropped at its current await or, if it has finished, its value is
-    /// dropped.
+    /// dropped. In [two cases](LockGuard::release), a lost reply to the release has the same result.
     ///
     /// # Examples
     ///

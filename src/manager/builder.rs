@@ -165,10 +165,11 @@ impl LockManagerBuilder {
     ///
     /// An outage begins when a command is sent that no majority answers, and ends as soon as a majority answers one.
     /// The time to reconnect counts too, so nodes that are down for 4.3 s can fail a waiter with the default of 5 s.
-    /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. Every
-    /// waiting request whose timeout has elapsed fails with [`Error::Unavailable`], even if it is queued behind others.
-    /// If its wait timeout ends first, as it does unless `timeout` is shorter, it fails with [`Error::WaitTimeout`] instead.
-    /// That error [`is_unavailable`](Error::is_unavailable) if the last completed attempt found the outage.
+    /// `timeout` counts from the beginning of the outage, or from the start of the acquire if that is later. A waiting
+    /// request then fails with [`Error::Unavailable`], even if it is queued behind others.
+    ///
+    /// If the wait timeout ends first, as it does unless `timeout` is shorter, the error is [`Error::WaitTimeout`]. Its
+    /// [`is_unavailable`](Error::is_unavailable) is true if the last completed attempt found the outage.
     ///
     /// With a timeout of zero, an acquire fails after the first attempt that reaches no majority. With
     /// [`max_retries`](crate::Retry::max_retries), the attempts within a delay do not begin an outage.

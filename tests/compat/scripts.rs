@@ -45,7 +45,7 @@ const EARLIEST: Version = version!("958c975");
 const V31F0091: Version = version!("31f0091");
 /// The first version with request IDs, turns and readers.
 const V2D7E34E: Version = version!("2d7e34e", "turn", "holder");
-/// The baselines up to f95a85cf have the same scripts.
+/// The later baselines, up to f95a85cf, have the same scripts.
 const E6CCB6A: Version = Version {
     touch: script!("e6ccb6a", "holder", "touch"),
     ..version!("e6ccb6a", "turn", "holder")

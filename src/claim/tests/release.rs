@@ -428,8 +428,8 @@ async fn claim_is_finished_after_finish_or_max_expiry() {
     assert!(ended.wait(Condition::ReleaseDecided).now_or_never().is_some());
 }
 
-/// An undo is a copy of the release, sent on a replaced connection after an unanswered command. If the undo fails, that
-/// command may have set the key.
+/// An undo is a release that is also sent on a retired connection, after an unanswered command. If the undo fails,
+/// that command may have set the key.
 #[tokio::test(start_paused = true)]
 async fn failed_undo_requires_release_retry() {
     let (claim, forgotten) = (held_by_all(), held_by_all());
