@@ -12,8 +12,8 @@
 //! 4. The acquires of a set reach each node together. Otherwise, two sets can each win a key, and both give up.
 //!
 //! Retries after a split vote are random and limited in time, so the check is a [rate](super::winner_rate). Two
-//! limits hold for every request. Its retries add at most about one node timeout, and if one lock refuses it on a
-//! majority, it sends one acquire for each key to each node.
+//! limits hold for every request that does not wait. Its retries add at most about one node timeout, and if one lock
+//! refuses it on a majority, it sends one acquire for each key to each node.
 //!
 //! The races in a crowd and those with a wait timeout are outside the promise. Each checks one rule that separates rivals after a
 //! split vote, in a deployment where many races have no winner without that rule.
