@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
-use tracing::Span;
 
 use super::{failure::AttemptError, spec::LockSpec};
 use crate::{
@@ -23,7 +22,7 @@ use crate::{
         claim_guard::{ClaimGuard, Grant},
     },
     error::{Error, Result},
-    logging,
+    logging::{self, Span},
     rt::clock,
     targets,
     types::{SmallList, attempt_id::AttemptId, key::Key, ticket::LockTicket, token::OwnerToken},

@@ -2,10 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tracing::Span;
-
 use crate::{
     claim::options::RenewalConfig,
+    logging::Span,
     metrics::Label,
     types::{key::Key, token::OwnerToken},
 };

@@ -53,7 +53,6 @@ use std::{
 };
 
 use tokio::{sync::Notify, task::coop::cooperative};
-use tracing::Span;
 
 use self::{
     command::{Command, ConnectionId, Identity, Outcome, Request, TouchMode},
@@ -68,6 +67,7 @@ use self::{
 pub(crate) use self::{node_state::NO_ROUND, state::ClaimState};
 use crate::{
     error::{LossReason, NodeError},
+    logging::Span,
     metrics::{self, Label},
     rt::{
         clock::{self, LeaseInstant},

@@ -5,8 +5,6 @@
 
 use std::{mem, sync::Mutex};
 
-use tracing::Span;
-
 use super::{
     lease::{Lease, Status},
     renewal_failures::RenewalFailures,
@@ -15,7 +13,7 @@ use super::{
 };
 use crate::{
     error::LossReason,
-    logging,
+    logging::{self, Span},
     metrics::{self, Label},
     rt::{clock::LeaseInstant, lock},
     targets,

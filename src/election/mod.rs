@@ -10,7 +10,6 @@ pub(crate) mod watch;
 use std::{fmt, ops::ControlFlow, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
-use tracing::Instrument;
 
 use self::{leader::Leader, watch::LeaderWatch};
 use crate::{
@@ -21,7 +20,7 @@ use crate::{
         guard::LockGuard, loss::warn_if_unconfirmed, options::Options, request::LockRequest,
         setters::setters,
     },
-    logging,
+    logging::{self, Instrument},
     rt::random,
     targets,
     types::backoff::Backoff,

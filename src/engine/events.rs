@@ -52,7 +52,7 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
 /// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock. Once the guard has ended, it has decided whether
 /// to log the loss.
 pub(super) fn emit_lost(claim: &Claim) {
-    logging::in_span(claim.reports.span(), || {
+    claim.reports.span().in_scope(|| {
         if let status @ Status::Lost(_) = claim.status() {
             log_loss(claim, status);
         }

@@ -5,7 +5,6 @@
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tracing::{Instrument, Span};
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
@@ -16,6 +15,7 @@ use crate::{
         extend::{extend, extend_once},
     },
     error::Result,
+    logging::{self, Instrument, Span},
     rt::clock,
     targets,
     types::{
@@ -454,7 +454,7 @@ impl LockGuard {
         let key = self.key();
         let label = self.claim().label;
         let fencing_token = self.fencing_token().get();
-        let span = tracing::debug_span!(
+        let span = logging::debug_span!(
             target: targets::LOCK,
             "release",
             key,

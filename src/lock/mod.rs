@@ -21,7 +21,6 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, TryFutureExt, future::lazy};
 use tokio::time::Instant;
-use tracing::{Instrument, Span};
 
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
@@ -29,6 +28,7 @@ use crate::{
     claim::options::Origin,
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
+    logging::{Instrument, Span},
     metrics,
     types::key::Key,
 };

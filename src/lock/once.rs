@@ -3,7 +3,6 @@
 use std::{convert::Infallible, time::Duration};
 
 use tokio::time::Instant;
-use tracing::Instrument;
 
 use super::{
     into_guard,
@@ -23,6 +22,7 @@ use crate::{
         options::{Options, shared_conflict},
         request::LockRequest,
     },
+    logging::Instrument,
     types::{retry::Retry, settings::check_done_ttl},
 };
 

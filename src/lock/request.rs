@@ -9,7 +9,6 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tracing::Instrument;
 
 use super::{build_key, build_spec, into_guard, lazy_acquire, run_locked, wait_for_lock};
 #[cfg(doc)]
@@ -25,6 +24,7 @@ use crate::{
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     lock::{guard::LockGuard, options::Options, setters::setters},
+    logging::Instrument,
     types::token::OwnerToken,
 };
 

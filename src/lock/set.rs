@@ -4,7 +4,6 @@ use std::{fmt, future::Future, mem, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use tracing::Span;
 
 use super::loss::{Lost, WarnBefore, WhileHeld};
 use crate::{
@@ -12,6 +11,7 @@ use crate::{
     engine::Engine,
     error::{Error, Result},
     lock::{guard::LockGuard, loss::Loss},
+    logging::Span,
     rt::clock,
     types::token::FencingToken,
 };

@@ -10,7 +10,6 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use tokio::time::{Instant, Interval, interval_at};
-use tracing::Instrument;
 
 use super::loss::check_release;
 use crate::{
@@ -20,7 +19,7 @@ use crate::{
     lock::{
         guard::LockGuard, options::Options, request::LockRequest, set::LockSet, setters::setters,
     },
-    logging,
+    logging::{self, Instrument},
     metrics::AcquireMetrics,
     targets,
     types::token::OwnerToken,

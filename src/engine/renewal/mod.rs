@@ -17,7 +17,6 @@ use tokio::{
     task::yield_now,
     time::{Instant, sleep_until, timeout},
 };
-use tracing::Instrument;
 
 use super::{
     events::{emit, emit_failed, emit_lost, emit_stopped},
@@ -34,7 +33,8 @@ use crate::{
         wait::Condition,
     },
     connection::established::WriteMode,
-    logging, metrics,
+    logging::{self, Instrument},
+    metrics,
     rt::clock::{self, LeaseInstant},
     targets,
     types::event::RenewalEvent,
@@ -295,8 +295,10 @@ async fn renew(
 ) {
     let first = &renewals[0].claim;
     let locks = renewals.len();
-    let span = tracing::debug_span!(
+    // A span that is current here belongs to an unrelated task.
+    let span = logging::debug_span!(
         target: targets::LOCK,
+        parent: None,
         "renew",
         key = first.key(),
         locks,

@@ -149,6 +149,37 @@ async fn every_kind_of_request_logs_acquire_and_runs_work_in_hold_span_in_memory
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn cancelled_work_is_dropped_in_hold_span_which_then_closes_in_memory() {
+    struct LogOnDrop;
+    impl Drop for LogOnDrop {
+        fn drop(&mut self) {
+            tracing::info!(target: "shop", "dropped");
+        }
+    }
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::CLOSE);
+    let run = LockManager::in_memory().lock("k").run(async |_| {
+        let _state = LogOnDrop;
+        pending::<()>().await;
+    });
+    timeout(secs(1), run).await.unwrap_err();
+
+    let lines = output.lines();
+    let [.., dropped, _released, closed] = &lines[..] else { panic!("{lines:#?}") };
+    assert!(dropped.starts_with("INFO hold{") && dropped.ends_with("dropped"), "{lines:#?}");
+    assert!(closed.starts_with("DEBUG hold{") && closed.ends_with("close"), "{lines:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn renew_span_has_no_parent_if_another_task_left_its_span_entered_in_memory() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NEW);
+    let _guard = LockManager::in_memory().lock("k").auto_renew_every(secs(1)).await.unwrap();
+    let _stale = tracing::info_span!("request").entered();
+    sleep(secs(2)).await;
+    let lines = output.lines();
+    assert!(lines.iter().any(|line| line.starts_with("DEBUG renew{")), "{lines:#?}");
+}
+
 #[test]
 fn blocking_work_runs_in_hold_span() {
     let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);

@@ -9,5 +9,6 @@ mod metrics;
 mod metrics_025;
 mod panics;
 mod preflight;
+mod span_panics;
 mod status;
 mod tracing;

@@ -138,10 +138,8 @@ async fn loss_reaches_callback_if_entering_and_leaving_its_span_panics() {
     let manager = LockManager::single(Node::in_memory()).ttl(secs(3)).build().unwrap();
     let (kept_events, lost_events) = (Events::default(), Events::default());
     let request = manager.lock("lost").auto_renew().max_hold(secs(3));
-    let lost = request.on_renewal(lost_events.callback()).await.unwrap();
-    let kept = manager.lock("kept").auto_renew().on_renewal(kept_events.callback()).await.unwrap();
-    // The drop of a guard enters the span too, and would abort a test that is already failing.
-    let _guards = std::mem::ManuallyDrop::new((lost, kept));
+    let _lost = request.on_renewal(lost_events.callback()).await.unwrap();
+    let _kept = manager.lock("kept").auto_renew().on_renewal(kept_events.callback()).await.unwrap();
     eventually("the loss is reported", async || lost_events.losses() == [LossReason::Expired])
         .await;
     kept_events.wait_for_renewals(2).await;

@@ -16,7 +16,6 @@ use std::{
 };
 
 use tokio::time::{Instant, timeout_at};
-use tracing::Instrument;
 
 use super::scan::{SlotStatus, fetch_expiries, scan};
 use crate::{
@@ -40,6 +39,7 @@ use crate::{
         },
     },
     error::Error,
+    logging::Instrument,
     rt::random,
     types::{
         key::Key,
