@@ -60,7 +60,8 @@ impl Reports {
     /// If the `hold` span is disabled, uses the current span for the lock's events. Only for a guard that ends within
     /// that span: one that outlived it would keep it open.
     pub(crate) fn set_scope(&self) {
-        if self.span().is_disabled() {
+        let is_disabled = lock(&self.0).span.as_ref().is_none_or(Span::is_disabled);
+        if is_disabled {
             self.set_span(Span::current());
         }
     }
