@@ -105,7 +105,7 @@ impl Drop for Span {
 }
 
 /// For the argument `parent` of the macros.
-impl From<&Span> for Option<tracing::Id> {
+impl From<&Span> for Option<tracing::span::Id> {
     fn from(span: &Span) -> Self {
         span.0.id()
     }
