@@ -13,12 +13,15 @@ mod shared;
 
 use std::{str::FromStr, sync::Arc, time::Duration};
 
-use apalis::prelude::{BoxDynError, Data, WorkerBuilder, WorkerError};
+use apalis::prelude::{BoxDynError, Data, Event, EventListenerExt, WorkerBuilder, WorkerError};
 use apalis_cron::{CronScheduler, Tick};
 use cron::Schedule;
 use redlatch::{LockManager, Once};
 use shared::{Log, manager, nodes};
 use tokio::sync::Semaphore;
+
+/// A value for the demonstration. Set it above your job's longest run. It does not stop blocking or spawned work.
+const MAX_HOLD: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> Result<(), BoxDynError> {
@@ -30,7 +33,16 @@ async fn main() -> Result<(), BoxDynError> {
         let manager = manager(nodes.clone())?;
         let replica = Replica { name, log, manager: manager.clone(), runs: runs.clone() };
         let schedule = CronScheduler::new(Schedule::from_str("*/2 * * * * *")?);
-        let worker = WorkerBuilder::new(name).backend(schedule).data(replica).build(report);
+        let worker = WorkerBuilder::new(name)
+            .backend(schedule)
+            .data(replica)
+            .on_event(move |_, event| {
+                // The report may never be made. A real service would raise an alert.
+                if let Event::Error(error) = event {
+                    log.print(name, format!("error: {error}"));
+                }
+            })
+            .build(report);
         // A real service would stop on a signal.
         worker.run_until(wait_for_three_runs(runs.clone())).await?;
         manager.close().await;
@@ -49,25 +61,27 @@ struct Replica {
     runs: Arc<Semaphore>,
 }
 
-/// Makes the report for this tick, unless another replica is making it or has made it. Errors are returned to apalis,
+/// Makes the report for this tick, unless another replica makes it. Errors are returned to apalis,
 /// which retries if it is configured to.
 async fn report(tick: Tick, replica: Data<Replica>) -> Result<(), BoxDynError> {
     // The key identifies the run. The scheduled time works for that, because it is the same on all replicas.
     let due = tick.get_timestamp();
-    // Wait for longer than the work takes, so that this replica takes over if the other one fails.
-    let request =
-        replica.manager.lock(format!("report:{due}")).wait_timeout(Duration::from_secs(1));
+    let request = replica.manager.lock(format!("report:{due}"));
+    // `max_hold` may not be below the TTL, so the demonstration shortens that too. The wait is longer than `max_hold`,
+    // which covers one takeover from a replica that fails, hangs or crashes.
+    let request = request.ttl(MAX_HOLD).max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2);
     match request.run_once(Duration::from_secs(60), async |_| Ok(due)).await? {
         Once::Ran(due) => {
             replica.log.print(replica.name, format!("has made report {due}"));
             replica.runs.add_permits(1);
             Ok(())
         }
-        Once::Failed(error) => Err(error),
-        _ => {
-            replica.log.print(replica.name, "skips the report: the other replica makes it");
+        Once::Done { .. } => {
+            replica.log.print(replica.name, "skips the report: the other replica has made it");
             Ok(())
         }
+        Once::Failed(error) => Err(error),
+        running => Err(format!("the outcome of report {due} is unknown: {running:?}").into()),
     }
 }
 

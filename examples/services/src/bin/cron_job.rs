@@ -17,12 +17,14 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use redlatch::{LockManager, Once, Result};
+use redlatch::{LockManager, LockRequest, Once, Result};
 use shared::{Log, manager, nodes};
 use tokio::sync::Semaphore;
 use tokio_cron_scheduler::{Job, JobScheduler};
 
 const EVERY: Duration = Duration::from_secs(2);
+/// A value for the demonstration. Set it above your job's longest run. It does not stop blocking or spawned work.
+const MAX_HOLD: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -37,7 +39,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let job = Job::new_async("*/2 * * * * *", move |_, _| {
             let (manager, runs) = (job_manager.clone(), runs.clone());
             Box::pin(async move {
-                let outcome = report(&manager).await;
+                let period = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / EVERY.as_secs();
+                let outcome = report(&manager, period).await;
                 log.print(name, describe(&outcome));
                 if matches!(outcome, Ok(Once::Ran(_))) {
                     runs.add_permits(1);
@@ -59,22 +62,45 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Makes the report for this period, unless another replica is making it or has made it.
-async fn report(manager: &LockManager) -> Result<Once<u64, String>> {
+/// Makes the report for this period, unless another replica makes it.
+async fn report(manager: &LockManager, period: u64) -> Result<Once<u64, String>> {
+    request(manager, period).run_once(EVERY * 30, async |_| Ok(period)).await
+}
+
+fn request(manager: &LockManager, period: u64) -> LockRequest {
     // The key identifies the run. A nightly job would use the date.
-    let period = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / EVERY.as_secs();
-    // Wait for longer than the work takes but less than a period, to take over if the other replica fails.
-    let request = manager.lock(format!("report:{period}")).wait_timeout(EVERY / 2);
-    request.run_once(EVERY * 30, async |_| Ok(period)).await
+    let request = manager.lock(format!("report:{period}"));
+    // `max_hold` may not be below the TTL, so the demonstration shortens that too. The wait is longer than `max_hold`,
+    // which covers one takeover from a replica that fails, hangs or crashes.
+    request.ttl(MAX_HOLD).max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2)
 }
 
 fn describe(outcome: &Result<Once<u64, String>>) -> String {
     match outcome {
         Ok(Once::Ran(period)) => format!("has made report {period}"),
-        // The key is free again, so another replica may try.
+        Ok(Once::Done { .. }) => "skips the report: the other replica has made it".to_owned(),
+        // In the remaining cases, the report may never be made. A real service would raise an alert.
         Ok(Once::Failed(error)) => format!("has failed: {error}"),
-        Ok(_) => "skips the report: the other replica makes it".to_owned(),
-        // The report may not have been made at all. A real service would raise an alert here.
+        Ok(running) => format!("the outcome is unknown: {running:?}"),
         Err(error) => format!("lock error: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn standby_makes_report_after_holder_crashes() {
+        let manager = LockManager::in_memory();
+        request(&manager, 7).await.unwrap().forget();
+        assert_eq!(report(&manager, 7).await.unwrap(), Once::Ran(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn standby_makes_report_while_holder_hangs() {
+        let manager = LockManager::in_memory();
+        let _hung = request(&manager, 7).auto_renew().await.unwrap();
+        assert_eq!(report(&manager, 7).await.unwrap(), Once::Ran(7));
     }
 }
