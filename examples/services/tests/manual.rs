@@ -34,6 +34,39 @@ fn fence_row_refuses_only_lower_token() {
     assert_eq!([TOKEN, TOKEN, TOKEN + 1, TOKEN].map(write), [1, 1, 1, 0]);
 }
 
+#[test]
+fn payment_left_in_paying_is_finished_only_by_latest_holder() {
+    for result in ["paid", "declined"] {
+        let db = database();
+        assert!(set_order_state(&db, "paying", TOKEN));
+        assert!(set_order_state(&db, "paying", TOKEN + 1), "the next holder cannot take over");
+        for state in ["paying", "paid", "declined"] {
+            assert!(!set_order_state(&db, state, TOKEN), "a former holder has set {state}");
+        }
+        assert!(set_order_state(&db, result, TOKEN + 1));
+        let stored = db.query_row("SELECT state FROM orders", [], |row| row.get(0));
+        assert_eq!(stored, Ok(result.to_owned()));
+    }
+}
+
+#[test]
+fn payment_with_recorded_result_is_not_changed_or_started_again() {
+    for (result, other) in [("paid", "declined"), ("declined", "paid")] {
+        let db = database();
+        assert!(set_order_state(&db, "paying", TOKEN));
+        assert!(set_order_state(&db, result, TOKEN));
+        assert!(!set_order_state(&db, other, TOKEN));
+        assert!(!set_order_state(&db, "paying", TOKEN + 1));
+    }
+}
+
+/// Executes the statement of the payment recipe that sets `state`. Returns whether it updated the order.
+fn set_order_state(db: &Connection, state: &str, token: i64) -> bool {
+    let assignment = format!("SET state = '{state}'");
+    let statement = code_block(RECIPES, "sql").split(";\n").find(|sql| sql.contains(&assignment));
+    db.execute(statement.expect("a statement sets this state"), [token]).unwrap() == 1
+}
+
 /// Binds by position. SQLite numbers `$1` and `$2` in the order in which they first appear, not by their digits.
 fn assert_report_is_fenced(db: &Connection, statement: &str) {
     let write = |token: i64, body: &str| db.execute(statement, params![token, body]).unwrap();
@@ -53,7 +86,9 @@ fn fenced_statements() -> [&'static str; 3] {
 fn database() -> Connection {
     let db = Connection::open_in_memory().unwrap();
     let tables = "CREATE TABLE reports (id TEXT PRIMARY KEY, token BIGINT NOT NULL, body TEXT);
-        CREATE TABLE fences (key TEXT PRIMARY KEY, token BIGINT NOT NULL);";
+        CREATE TABLE fences (key TEXT PRIMARY KEY, token BIGINT NOT NULL);
+        CREATE TABLE orders (id INT PRIMARY KEY, state TEXT, fencing_token BIGINT NOT NULL);
+        INSERT INTO orders VALUES (42, 'open', 0);";
     db.execute_batch(tables).unwrap();
     db
 }
