@@ -2,11 +2,15 @@
 groups:
   - name: redlatch
     rules:
-      # A series that is new has no increase, and the first loss makes one: hence the second half.
+      # The first failure of a process creates its series, which has no increase. So this rule, RedlatchUnavailable and
+      # RedlatchReleasesFail also match a series that is new: it had no sample for an hour, or was missing from a successful
+      # scrape, as after a restart. A failure during a gap in the scrapes can be missed, so alert on `up == 0` too.
       - alert: RedlatchLockLost
         expr: |
           increase(redlatch_losses_total{reason!="closed"}[5m]) > 0
+            or (redlatch_losses_total{reason!="closed"} unless last_over_time(redlatch_losses_total[1h] offset 5m))
             or (redlatch_losses_total{reason!="closed"} unless redlatch_losses_total offset 5m)
+              and on (job, instance) up offset 5m == 1
         labels:
           severity: warning
         annotations:
@@ -14,8 +18,13 @@ groups:
           description: "A lock with max_hold ends so on purpose. Otherwise check that the resource refuses old fencing tokens, and look for outages, blocked runtimes and paused machines."
 
       - alert: RedlatchUnavailable
-        expr: sum by (job) (rate(redlatch_acquire_seconds_count{outcome="unavailable"}[5m])) > 0
-        for: 2m
+        expr: |
+          sum by (job) (
+            increase(redlatch_acquire_seconds_count{outcome="unavailable"}[5m]) > 0
+              or (redlatch_acquire_seconds_count{outcome="unavailable"} unless last_over_time(redlatch_acquire_seconds_count[1h] offset 5m))
+              or (redlatch_acquire_seconds_count{outcome="unavailable"} unless redlatch_acquire_seconds_count offset 5m)
+                and on (job, instance) up offset 5m == 1
+          ) > 0
         labels:
           severity: critical
         annotations:
@@ -36,8 +45,13 @@ groups:
           description: "A renewal should leave about two thirds of the TTL. A third or less is left: nodes are slow, or something blocks the runtime."
 
       - alert: RedlatchReleasesFail
-        expr: sum by (job) (rate(redlatch_release_failures_total[5m])) > 0
-        for: 5m
+        expr: |
+          sum by (job) (
+            increase(redlatch_release_failures_total[5m]) > 0
+              or (redlatch_release_failures_total unless last_over_time(redlatch_release_failures_total[1h] offset 5m))
+              or (redlatch_release_failures_total unless redlatch_release_failures_total offset 5m)
+                and on (job, instance) up offset 5m == 1
+          ) > 0
         labels:
           severity: warning
         annotations:
