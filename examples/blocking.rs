@@ -10,14 +10,22 @@ mod shared;
 
 use std::{error::Error, thread, time::Duration};
 
+use redlatch::LockManager;
 use shared::{Log, manager, nodes};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
     let log = Log::start("A lock for synchronous work", &nodes);
     let manager = manager(nodes)?;
-    let key = format!("blocking:{}", std::process::id());
 
+    let result = work(&manager, log);
+    let unreleased = manager.blocking_close(); // waits for the release of a dropped guard
+    log.print("holder", format!("exits, locks left unreleased: {unreleased}"));
+    result
+}
+
+fn work(manager: &LockManager, log: Log) -> Result<(), Box<dyn Error>> {
+    let key = format!("blocking:{}", std::process::id());
     let request = manager.lock(&key).ttl(Duration::from_millis(600)).auto_renew();
     let guard = request.blocking_acquire()?;
     log.print("holder", "has the lock for 600 ms");
@@ -25,17 +33,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     for step in 1..=3 {
         thread::sleep(Duration::from_millis(600)); // stands in for blocking work
         if !guard.is_valid() {
-            log.print("holder", "stops: the lock is lost");
-            return Ok(());
+            return Err("the lock is lost".into());
         }
         log.print(
             "holder",
             format!("step {step} is done, the lock is valid for {:.0?}", guard.remaining()),
         );
     }
-
-    drop(guard); // released in the background
-    let unreleased = manager.blocking_close(); // waits for that release
-    log.print("holder", format!("is done, locks left unreleased: {unreleased}"));
-    Ok(())
+    Ok(guard.blocking_release()?) // unlike a drop, this reports a lock that was lost
 }

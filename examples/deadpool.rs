@@ -11,7 +11,7 @@ use std::{env, error::Error};
 // These are deadpool-redis 0.23 and redis 1.8. Your own dependencies on them work too.
 use redlatch::{
     LockManager,
-    deadpool_redis::{Config, Runtime},
+    deadpool_redis::{Config, Pool, Runtime},
     redis::cmd,
 };
 
@@ -22,10 +22,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // The manager opens one connection with the pool's settings, and borrows none from the pool.
     let manager = LockManager::single(pool.clone()).key_prefix("example:").build()?;
 
+    let result = print_time(&manager, &pool).await;
+    // Also after an error, or the release of the dropped guard can be lost at the exit.
+    manager.close().await;
+    result
+}
+
+async fn print_time(manager: &LockManager, pool: &Pool) -> Result<(), Box<dyn Error>> {
     let guard = manager.lock("server-time").acquire().await?;
     let (seconds, _micros): (u64, u64) = cmd("TIME").query_async(&mut pool.get().await?).await?;
     println!("the server's time is {seconds}, read under fencing token {}", guard.fencing_token());
     guard.release().await?;
-    manager.close().await;
     Ok(())
 }
