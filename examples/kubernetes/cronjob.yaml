@@ -33,10 +33,12 @@ spec:
           containers:
             - name: import
               image: registry.example.com/import:1
-              # It runs if it has not succeeded within 10 minutes, so that 50 are left for the job and its repetitions. --wait
-              # is longer than the TTL: a pod that takes the place of a killed one must not take its lock for a running job.
-              # If it is running elsewhere, that is no failure: -E 0.
-              command: ["/tools/redlatch", "run", "--once", "10m", "--wait", "2m", "-E", "0", "import", "/app/import"]
+              # --once: a success counts for 10 minutes, which leaves 50 for the three attempts that backoffLimit allows.
+              # --max-hold ends a hung attempt, and must exceed the job's longest run plus --grace (10 s).
+              # --wait exceeds the TTL, so that the lock of a killed pod expires while its replacement waits.
+              # -E 0: a job that is still running elsewhere is no failure here, because that cluster repeats it. If that whole
+              # cluster fails, the run is neither repeated nor reported.
+              command: ["/tools/redlatch", "run", "--once", "10m", "--wait", "2m", "--max-hold", "15m", "-E", "0", "import", "/app/import"]
               env:
                 - name: REDLATCH_NODES
                   valueFrom: { secretKeyRef: { name: redlatch, key: nodes } }

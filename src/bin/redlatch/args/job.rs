@@ -10,12 +10,14 @@ use crate::{exit, output::holder};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  redlatch run nightly ./report.sh                       wait for the lock, run, release
-  redlatch run --wait 5m nightly ./report.sh             wait at most 5 minutes
-  redlatch run -n --min-hold 60s nightly ./report.sh     from cron on several hosts: run once
-  redlatch run --once 12h --wait 4h nightly ./report.sh  once a night; retry if a host fails
-  redlatch run --permits 3 api ./import.sh               up to 3 at a time
-  redlatch run -s schema ./report.sh                     with other readers, but never with a writer";
+  redlatch run nightly ./report.sh            wait for the lock, run, release
+  redlatch run --wait 5m nightly ./report.sh  wait at most 5 minutes
+  redlatch run --permits 3 api ./import.sh    up to 3 at a time
+  redlatch run -s schema ./report.sh          with other readers, but never with a writer
+
+From cron on several hosts (--max-hold must exceed the job's longest run plus --grace):
+  redlatch run -n --min-hold 60s --max-hold 3h nightly ./report.sh     run once
+  redlatch run --once 12h --wait 4h --max-hold 3h nightly ./report.sh  retry if a host fails";
 
 /// Maximum number of semaphore permits that are inspected to report a holder while waiting.
 const MAX_INSPECTED_SLOTS: usize = 8;
