@@ -71,7 +71,8 @@ impl LockRequest {
     /// The lock is renewed while the work runs. If the work returns `Ok`, the key is marked as
     /// [done](LockGuard::complete). For the duration `keep` (1 ms to 30 days), every caller then gets [`Once::Done`] at
     /// once, including callers that were already waiting. If the work returns `Err`, the lock is released at once, and
-    /// the next caller may run the work. If several callers start at the same time, one of them runs it.
+    /// the next caller may run the work. If several callers start at the same time, one of them runs it, under
+    /// [the conditions of promise 11](crate::guide::proofs#conditions-of-promises-10-to-13).
     ///
     /// If the work is running elsewhere, this method returns [`Once::Running`]: immediately by default, or after the
     /// [`wait_timeout`](Self::wait_timeout) if the request has its own. A [retry policy](Self::retry) that limits the

@@ -40,7 +40,7 @@ pub(crate) struct Settings {
     pub(crate) restart_quarantine: Option<Duration>,
     /// How long a fencing counter outlives the last use of its key.
     pub(crate) fencing_retention: Duration,
-    /// Whether locks are unfenced (have no fencing counter) by default. A request can still require a counter.
+    /// Whether all locks are unfenced (have no fencing counter). A request can turn fencing off, but not on.
     pub(crate) unfenced: bool,
     /// The default holder name, which a request can override.
     pub(crate) holder: Option<Arc<str>>,
