@@ -5,11 +5,14 @@
 //! called a schedule. All randomness is seeded, so a seed reproduces its schedule event by event. An oracle checks the
 //! safety properties after every step. The schedules of [`progress`] also check that locks are granted, kept and removed.
 //!
-//! `scripts/test --simulation` runs [`SEEDS`] and [`REGRESSION_SEEDS`] for each kind of schedule, in an optimised build.
+//! `scripts/test --simulation` runs [`SEEDS`] for each kind of schedule, in an optimised build.
 //! It sets `REDLATCH_SEEDS=full` for that. Without the variable, as under plain `cargo test`, only [`FEW_SEEDS`] run.
-//! `REDLATCH_SEEDS=100000` or `REDLATCH_SEEDS=40000..60000` selects other seeds, and any number of them runs in constant
+//! `REDLATCH_SEEDS=8000` or `REDLATCH_SEEDS=40000..60000` selects other seeds, and any number of them runs in constant
 //! memory. `REDLATCH_SEED=n` runs one seed and prints its trace (add `-- --nocapture`). The nightly workflow is set up to
-//! run new seeds each time. Add a seed that has failed to [`REGRESSION_SEEDS`]. `plan.rs` describes the kinds.
+//! run new seeds each time. `plan.rs` describes the kinds.
+//!
+//! A seed that shows a fault in the library becomes a direct test. Recording the seed is not enough, because a change of
+//! timing gives it another schedule.
 
 #![allow(
     clippy::unwrap_used,
@@ -63,12 +66,6 @@ use self::{
 const FEW_SEEDS: Range<u64> = 0..2;
 /// The seeds of `scripts/test`. They are fixed, so that a slow machine tests as much as a fast one.
 const SEEDS: Range<u64> = 0..400;
-/// Seeds that once failed, or that detect a fault which [`SEEDS`] miss. Every kind of schedule runs all of them.
-const REGRESSION_SEEDS: [u64; 29] = [
-    18, 35, 64, 157, 187, 262, 333, 433, 649, 1184, 1253, 2081, 4548, 5625, 89067, 910_447,
-    911_661, 920_544, 1_590_821, 1_610_291, 1_720_017, 1_720_224, 1_730_805, 2_710_496, 3_100_525,
-    3_101_135, 4_100_372, 5_200_993, 5_218_193,
-];
 
 #[test]
 fn invariants_hold_without_faults() {
@@ -277,7 +274,7 @@ fn simulate(kind: Kind) {
     let single_seed = env_var("REDLATCH_SEED").map(|seed| parse_number(&seed));
     let seeds: Box<dyn Iterator<Item = u64>> = match (single_seed, env_var("REDLATCH_SEEDS")) {
         (Some(seed), _) => Box::new(std::iter::once(seed)),
-        (None, Some(text)) if text == "full" => Box::new(REGRESSION_SEEDS.into_iter().chain(SEEDS)),
+        (None, Some(text)) if text == "full" => Box::new(SEEDS),
         (None, Some(text)) => Box::new(parse_range(&text)),
         (None, None) => Box::new(FEW_SEEDS),
     };

@@ -129,8 +129,7 @@ impl Kind {
         matches!(self, Self::Joining)
     }
 
-    /// Whether the schedule for `seed` has readers. This draws no random number, so that the schedules without
-    /// readers, which include most regression seeds, do not depend on it.
+    /// Whether the schedule for `seed` has readers.
     const fn has_readers(self, seed: u64) -> bool {
         match self {
             Self::Readers => true,

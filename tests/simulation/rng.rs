@@ -1,7 +1,6 @@
 //! A seeded random number generator (SplitMix64) for the simulation, the other tests and the soak.
 //!
-//! It is in this directory because the simulation is packaged with the crate and `tests/support` is not. The
-//! simulation's regression seeds depend on the exact sequence.
+//! It is in this directory because the simulation is packaged with the crate and `tests/support` is not.
 
 use std::time::Duration;
 
