@@ -114,6 +114,7 @@ behind_proxies!(
     lock_dropped_after_idle_period_can_be_reacquired_immediately,
     unpolled_release_does_not_block_other_commands,
     renewal_survives_half_open_connections,
+    cancelled_acquire_with_lost_replies_is_released_over_new_connections,
     acquire_in_flight_on_half_open_connection_is_undone,
     idle_connection_that_passes_health_check_is_kept,
     concurrent_calls_replace_half_open_connection_once,
@@ -218,25 +219,41 @@ async fn renewal_survives_half_open_connections(fixture: ProxiedServers) {
     fixture.wait_until_empty().await;
 }
 
-/// An acquire is cancelled, and its replies are lost. The keys that it set are released over new connections.
-async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: ProxiedServers) {
+async fn cancelled_acquire_with_lost_replies_is_released_over_new_connections(
+    fixture: ProxiedServers,
+) {
     let manager = fixture.manager().await;
-    fixture.proxies.iter().for_each(Proxy::hold_replies);
-    let acquire = manager.lock("k").ttl(secs(3600)).acquire();
-    poll_times(1, async {
-        tokio::pin!(acquire);
-        tokio::select! {
-            biased;
-            _ = &mut acquire => unreachable!("replies are held back"),
-            () = fixture.wait_until_all_locked() => {}
-        }
-    })
-    .await;
+    wait_for_replies(&manager).await;
+    fixture.proxies.iter().for_each(Proxy::drop_replies);
+    let mut acquire = Box::pin(manager.lock("k").ttl(secs(3600)).acquire());
+    assert!(poll_times(1, &mut acquire).await.is_none());
+    fixture.wait_until_all_locked().await;
     fixture.proxies.iter().for_each(Proxy::blackhole);
-    advance_clock(IDLE).await;
     fixture.proxies.iter().for_each(Proxy::heal);
+    advance_clock(IDLE).await;
+    drop(acquire);
     fixture.wait_until_empty().await;
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+}
+
+/// The acquire arrives after its release, so only an undo on the old connection can delete the key.
+async fn acquire_in_flight_on_half_open_connection_is_undone(fixture: ProxiedServers) {
+    let manager = fixture.manager().await;
+    wait_for_replies(&manager).await;
+    fixture.proxies.iter().for_each(Proxy::stall);
+    let mut acquire = Box::pin(manager.lock("late").ttl(secs(3600)).acquire());
+    assert!(poll_times(1, &mut acquire).await.is_none());
+    let is_stalled = |proxy: &Proxy| proxy.held_requests() > 0;
+    eventually("the acquire is sent", async || fixture.proxies.iter().all(is_stalled)).await;
+    // Replace the connections first, or the drop would write its release to the old ones.
+    advance_clock(IDLE).await;
+    wait_until_all_reply(&manager).await;
+    drop(acquire);
+    wait_until_all_reply(&manager).await;
+    fixture.proxies.iter().for_each(Proxy::unstall);
+    let has_granted = |server: &Server| server.counter("{late}:fence").is_some();
+    eventually("the acquire has arrived", async || fixture.servers.iter().all(has_granted)).await;
+    fixture.wait_until_empty().await;
 }
 
 /// The release reaches a majority long before the slow server accepts a new connection. The acquire that is stalled on

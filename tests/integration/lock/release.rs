@@ -3,6 +3,7 @@
 use futures_util::future::join3;
 use redlatch::{Error, LockManager, LockRequest, Result};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, pause};
 
 use crate::support::{
     Fixture, Proxy, Server, advance_clock, eventually, everywhere, millis, on_servers, secs,
@@ -121,7 +122,12 @@ async fn release_returns_unavailable_after_release_timeout(fixture: Fixture) {
     let manager = builder.release_timeout(millis(400)).build().unwrap();
     let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);
+    // No server replies, so the clock can jump from timer to timer, whatever the speed of the machine.
+    pause();
+    let started = Instant::now();
     let error = with_timeout(guard.release()).await.unwrap_err();
+    let waited = started.elapsed();
+    assert!((millis(400)..millis(410)).contains(&waited), "{waited:?}");
     let Error::Unavailable { key, nodes, reached: 0, .. } = &error else {
         panic!("{error:?}");
     };

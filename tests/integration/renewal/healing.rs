@@ -1,7 +1,10 @@
 //! Healing: a lock on a quorum is restored on the nodes that lack it, so that it survives the failure of any minority.
 
 use redlatch::{Faults, LockGuard, LockManager, LockRequest, LossReason, Node, OwnerToken};
-use tokio::{runtime::Builder, time::sleep};
+use tokio::{
+    runtime::Builder,
+    time::{sleep, timeout},
+};
 
 use crate::support::{
     Events, Fixture, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs,
@@ -289,7 +292,7 @@ async fn lock_deleted_on_majority_is_not_healed_from_remaining_node_in_memory() 
     let guard = nodes.request().auto_renew().await.unwrap();
     nodes.faults[..2].iter().for_each(|faults| faults.lose("k"));
     nodes.faults[0].down();
-    assert_eq!(guard.lost().await, LossReason::Expired);
+    assert_eq!(timeout(secs(60), guard.lost()).await, Ok(LossReason::Expired));
     assert!(!nodes.has_key(1).await);
 }
 
@@ -301,7 +304,7 @@ async fn moved_counter_does_not_count_for_chosen_owner_without_majority_in_memor
     let deadline = guard.valid_until();
     nodes.move_counter(2).await;
     nodes.faults[0].down();
-    assert_eq!(guard.lost().await, LossReason::Expired);
+    assert_eq!(timeout(secs(60), guard.lost()).await, Ok(LossReason::Expired));
     assert_eq!(guard.valid_until(), deadline);
 }
 
