@@ -43,7 +43,7 @@ jobs:
           ./scripts/test
 
   root:
-    name: Stopping a job, as root
+    name: Stopping a job and partitions, as root
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
@@ -60,6 +60,8 @@ jobs:
           touch "$REDLATCH_TEST_SKIPPED"
           chmod o+x "$HOME" # in a user namespace, root has no special rights to the files of other users
           cargo test --features "$FEATURES" --test cli -- daemons:: descendants:: signals:: terminal::
+          cargo test --features "$FEATURES" --test integration -- connection::partition::
+          # A skipped test fails the job. Keep this last, because `set -e` ignores a negated command.
           ! grep . "$REDLATCH_TEST_SKIPPED"
 
   servers:
@@ -171,8 +173,25 @@ jobs:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2
 
+  baselines:
+    name: List the released commits
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      commits: ${{ steps.list.outputs.commits }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "commits=$(grep '^[^#]' scripts/lib/compat/baselines | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  # One job for each baseline, so that the time limit does not depend on their number.
   semver:
-    name: Semantic versioning
+    name: Semantic versioning since ${{ matrix.baseline }}
+    needs: baselines
+    strategy:
+      fail-fast: false
+      matrix:
+        baseline: ${{ fromJSON(needs.baselines.outputs.commits) }}
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
@@ -181,12 +200,8 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@cargo-semver-checks
-      - name: Against the commits that count as released
-        run: |
-          baselines=$(grep -v '^#' scripts/lib/compat/baselines)
-          for baseline in $baselines; do
-              cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "$baseline"
-          done
+      - name: Against the baseline
+        run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "${{ matrix.baseline }}"
       - name: Against the main branch
-        if: github.event_name == 'pull_request'
+        if: github.event_name == 'pull_request' && strategy.job-index == 0
         run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel --baseline-rev "${{ github.event.pull_request.base.sha }}"

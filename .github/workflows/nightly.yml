@@ -43,9 +43,10 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - name: New seeds in every run
         run: |
-          export REDLATCH_SEEDS=$(((GITHUB_RUN_NUMBER - 1) * 100000))..$((GITHUB_RUN_NUMBER * 100000))
+          count=8000 # at up to a CPU second for each seed, under half of the time limit on two cores
+          export REDLATCH_SEEDS=$(((GITHUB_RUN_NUMBER - 1) * count))..$((GITHUB_RUN_NUMBER * count))
           echo "seeds $REDLATCH_SEEDS"
-          cargo test -p redlatch --release --lib simulation
+          cargo test -p redlatch --profile simulation --lib simulation
 
   model:
     name: Large search of the model
@@ -68,15 +69,32 @@ jobs:
         with: { workspaces: benches }
       - run: ./scripts/soak 600
 
+  baselines:
+    name: List the released commits
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      commits: ${{ steps.list.outputs.commits }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "commits=$(grep '^[^#]' scripts/lib/compat/baselines | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  # One job for each baseline, so that the time limit does not depend on their number.
   compat:
-    name: Compatibility with the released commits
+    name: Compatibility with ${{ matrix.baseline }}
+    needs: baselines
+    strategy:
+      fail-fast: false
+      matrix:
+        baseline: ${{ fromJSON(needs.baselines.outputs.commits) }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 }
       - uses: dtolnay/rust-toolchain@stable
-      - run: ./scripts/compat
+      - run: ./scripts/compat "${{ matrix.baseline }}"
 
   mutants:
     name: Mutants of what changed
