@@ -45,16 +45,19 @@ async fn assert_all_succeed(cycles: Vec<JoinHandle<Result<()>>>) {
     assert!(failed.is_empty(), "{} failed, the first: {}", failed.len(), failed[0]);
 }
 
-/// The thread blocks after the requests are enqueued and before they are written.
+/// The thread blocks after the requests are enqueued and before they are written. A jump of the frozen clock stands for
+/// that, because on a real clock an overloaded machine can delay the replies beyond the node timeout.
 #[tokio::test]
 async fn blocked_thread_does_not_time_out_requests() {
     let server = Server::start();
     let manager = warm_manager(server.url(), secs(1)).await;
-    let cycles = spawn_lock_cycles(&manager, BURST);
-    // This task runs after all the others have enqueued their requests, and before the driver writes them.
-    let blocking = tokio::spawn(async { std::thread::sleep(millis(2_500)) });
-    assert_all_succeed(cycles).await;
-    blocking.await.unwrap();
+    bulk_without_timers(async {
+        let cycles = spawn_lock_cycles(&manager, BURST);
+        // This task runs after all the others have enqueued their requests, and before the driver writes them.
+        tokio::spawn(advance(millis(2_500))).await.unwrap();
+        assert_all_succeed(cycles).await;
+    })
+    .await;
 }
 
 /// Replies arrive in chunks. Each gap is below the node timeout, but all replies together take longer.
