@@ -72,7 +72,7 @@ impl LockRequest {
     /// [done](LockGuard::complete). For the duration `keep` (1 ms to 30 days), every caller then gets [`Once::Done`] at
     /// once, including callers that were already waiting. If the work returns `Err`, the lock is released at once, and
     /// the next caller may run the work. If several callers start at the same time, one of them runs it, under
-    /// [the conditions of promise 11](crate::guide::proofs#conditions-of-promises-10-to-13).
+    /// [the conditions of promise 11](crate::guide::proofs#promise-11-a-free-lock-has-a-winner).
     ///
     /// If the work is running elsewhere, this method returns [`Once::Running`]: immediately by default, or after the
     /// [`wait_timeout`](Self::wait_timeout) if the request has its own. A [retry policy](Self::retry) that limits the
@@ -112,8 +112,8 @@ impl LockRequest {
     /// match request.run_once(Duration::from_secs(86_400), async |_| "7".parse::<u32>()).await? {
     ///     Once::Ran(pages) => println!("{pages} pages"),
     ///     Once::Failed(error) => println!("failed, and may be tried again: {error}"),
-    ///     Once::Running { .. } | Once::Done { .. } => println!("running or done elsewhere"),
-    ///     _ => {}
+    ///     Once::Done { .. } => println!("already done"),
+    ///     running => println!("the outcome is unknown: {running:?}"),
     /// }
     /// # Ok(()) }
     /// ```

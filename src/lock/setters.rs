@@ -51,8 +51,8 @@ macro_rules! setters {
         /// waiter of its manager does not make this attempt.
         ///
         /// While the votes of a quorum are split, attempts at random times replace that one, so that rivals do not collide
-        /// again. A holder can look like a split, as beside a leftover key. A polling waiter can then miss a release during its
-        /// last retry delay.
+        /// again. A held lock can look like split votes, for example if a node still has another owner's key. A polling waiter
+        /// can then miss a release during its last retry delay.
         ///
         /// An attempt whose votes are split waits for a hung node. A race beside one therefore needs at least twice the
         /// [node timeout](crate::LockManagerBuilder::node_timeout), or more with many rivals.

@@ -36,7 +36,8 @@ impl From<Pool> for Node {
     /// not part of the pool, and does not count against the pool's size.
     ///
     /// The pool's hooks, such as `post_create`, are not run for it. The database and the credentials must therefore be in
-    /// the pool's URL or connection settings.
+    /// the pool's URL or connection settings. In a TCP URL, write the database as `/3`, because
+    /// [a pool ignores `?db=3`](crate::guide::configuration#pools).
     fn from(pool: Pool) -> Self {
         Self::from_connector(Connector::Pool(pool))
     }

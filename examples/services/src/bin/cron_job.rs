@@ -70,8 +70,8 @@ async fn report(manager: &LockManager, period: u64) -> Result<Once<u64, String>>
 fn request(manager: &LockManager, period: u64) -> LockRequest {
     // The key identifies the run. A nightly job would use the date.
     let request = manager.lock(format!("report:{period}"));
-    // `max_hold` may not be below the TTL, so the demonstration shortens that too. The wait is longer than `max_hold`,
-    // which covers one takeover from a replica that fails, hangs or crashes.
+    // Remove `ttl` in a real service: it is only here because `max_hold` may not be below the TTL. The wait is longer than
+    // `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
     request.ttl(MAX_HOLD).max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2)
 }
 

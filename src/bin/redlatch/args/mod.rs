@@ -74,9 +74,9 @@ pub(crate) struct Options {
     /// Give up if too few servers are available for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
-    /// then 69. `run --no-wait` and `run --once` do not wait for a holder, but do retry an outage for this long. With 0,
-    /// an outage fails at once. So does a wrong password or a missing ACL permission. `lead` keeps retrying through
-    /// outages.
+    /// then 69. `run --no-wait` and `run --once` do not wait for a holder, but do retry an outage for this long, and at
+    /// most for half of --min-hold or --once. With 0, an outage fails at once. So does a wrong password or a missing ACL
+    /// permission. `lead` keeps retrying through outages.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,
 
