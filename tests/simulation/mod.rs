@@ -291,7 +291,7 @@ fn simulate(kind: Kind) {
         checks += outcome.checks;
         winner_rate.add(seed, &outcome.races);
         overlaps += u64::from(outcome.have_readers_overlapped);
-        if count % 10_000 == 0 {
+        if count % 1_000 == 0 {
             eprintln!("{kind:?}: {count} schedules so far, in {:.0?}", started.elapsed());
         }
     }
