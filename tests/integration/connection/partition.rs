@@ -100,7 +100,10 @@ async fn lose_attempt(node: Node) -> LockManager {
     // This also caches the scripts.
     let is_connected = async || manager.lock("warm").run(async |_| ()).await.is_ok();
     eventually("the manager is connected", is_connected).await;
+    // If `ip` is slow, the connection must not count as idle: a health check would be lost instead of the acquire.
+    tokio::time::pause();
     send_frames_to(UNUSED_MAC);
+    tokio::time::resume();
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_unavailable());
     manager
 }
