@@ -79,8 +79,8 @@ impl Network {
              nsenter --target {pid} --net ip address add {SERVER_ADDRESS}/24 dev server
              nsenter --target {pid} --net ip link set server up"
         ));
-        // A new link can lose its first frames. TCP counts the delayed handshake as round-trip time, and that connection
-        // would retransmit too slowly to reach `RETRANSMISSIONS`. So it must not be the manager's.
+        // A new link can lose its first frames, and a delayed handshake raises TCP's retransmission timeout. Connect once
+        // before the manager does, so that its connection reaches `RETRANSMISSIONS` within `MAX_WAIT`.
         let is_reachable = async || TcpStream::connect((SERVER_ADDRESS, 6379)).is_ok();
         runtime().block_on(eventually("the link is up", is_reachable));
         network
