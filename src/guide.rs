@@ -55,6 +55,7 @@ macro_rules! link_definitions {
             "[memory]: crate::guide::operations#memory\n",
             "[metrics]: crate::guide::operations#metrics\n",
             "[moving]: crate::guide::moving\n",
+            "[moving locks]: crate::guide::operations#moving-the-locks\n",
             "[nodes]: crate::guide::configuration#nodes\n",
             "[number of nodes]: crate::guide::operations#number-of-nodes\n",
             "[once]: crate::guide::recipes#a-job-that-should-succeed-once\n",

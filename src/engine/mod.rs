@@ -88,7 +88,8 @@ impl Engine {
         let key = Key::new(&self.settings.key_prefix, name, fencing)?;
         if self.quorum.has_cluster() && !key.is_single_slot() {
             return Err(Error::config(format!(
-                "key `{}` has no valid hash tag, so its fencing counter would be in another slot: avoid `}}`, or use `unfenced`",
+                "key `{}` has no valid hash tag, so its fencing counter would be in another slot: avoid `}}`, or use `unfenced` \
+                 if no resource checks tokens",
                 key.lock_name()
             )));
         }

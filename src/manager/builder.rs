@@ -48,7 +48,7 @@ impl LockManagerBuilder {
     ///
     /// Without a prefix, the lock `invoice:42` is the Redis key `invoice:42`, so writing data to that key destroys the
     /// lock. Set a prefix such as `"lock:"` if the database also holds other data. All clients that compete for a lock
-    /// must use the same prefix.
+    /// must use the same prefix, so [never change it host by host](crate::guide::operations#moving-the-locks).
     #[doc(alias = "namespace")]
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.key_prefix = prefix.into();
@@ -205,7 +205,8 @@ impl LockManagerBuilder {
     /// towards a majority until they have all expired. Pass the longest TTL that any client uses on these nodes. This
     /// manager then rejects longer TTLs with [`Error::Config`]. The Redis documentation calls this a delayed restart
     /// ("Distributed Locks with Redis", crash recovery). The setting is not available for clusters, whose servers
-    /// restart one by one.
+    /// restart one by one. Every process that locks on these nodes must set it, and it does not protect
+    /// [done marks](crate::LockGuard::complete).
     ///
     /// Each new connection reads the node's run ID and uptime, so the Redis user must be allowed to run `INFO`. A
     /// process that was connected before the restart measures the quarantine from when it reconnects. One that

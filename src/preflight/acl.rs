@@ -139,5 +139,10 @@ fn describe_missing(commands: &[&str], objects: Option<&str>) -> String {
 fn grant_advice(commands: &[&str], patterns: Option<&str>) -> String {
     let commands = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> = commands.chain(patterns.map(str::to_owned)).collect();
-    format!("grant the permissions with ACL SETUSER: {}", rules.join(" "))
+    let condition = if patterns.is_some_and(|patterns| patterns.starts_with("~*")) {
+        "~* opens all data, so replace each * with the pattern of the locks' keys, and "
+    } else {
+        ""
+    };
+    format!("{condition}grant the permissions with ACL SETUSER: {}", rules.join(" "))
 }

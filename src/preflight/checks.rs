@@ -1,14 +1,27 @@
 //! The table of preflight checks, with the code, severity, consequence and advice of each.
 //!
-//! The docs of [`Preflight`](super::Preflight) list what triggers each check.
+//! The docs of [`Preflight`](super::Preflight) list what triggers each check. Each piece of advice must be safe to follow
+//! without the manual, on a server that also has other data.
 
 use crate::preflight::{Finding, Severity};
+
+/// For advice that can lead to other servers: clients with different lists of nodes do not exclude each other.
+macro_rules! with_moving_rule {
+    ($advice:literal) => {
+        concat!(
+            $advice,
+            "; before you move the locks, stop all their clients for the longest TTL (done marks do not move)"
+        )
+    };
+}
 
 pub(super) static SAME_SERVER: Check = Check {
     code: "same-server",
     severity: Severity::Critical,
     consequence: "one server has several votes, so a single failure can stop all locks or let in a second holder",
-    advice: "list each server once, and use servers that are independent of one another",
+    advice: with_moving_rule!(
+        "list each server once, and use servers that are independent of one another"
+    ),
 };
 pub(super) static NOT_MASTER: Check = Check {
     code: "not-master",
@@ -20,15 +33,16 @@ pub(super) static WRITES_REFUSED: Check = Check {
     code: "no-writes",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired or extended there",
-    advice: "on a server used only for locks, set save to \"\" and min-replicas-to-write to 0; otherwise check the \
-             server log for disk, memory or replication errors",
+    advice: "check the server log for disk, memory or replication errors; on a server used only for locks, set save to \
+             \"\" if it has AOF, and min-replicas-to-write to 0 if it needs no replicas",
 };
 pub(super) static MISSING_COMMAND: Check = Check {
     code: "no-command",
     severity: Severity::Critical,
     consequence: "locks cannot be acquired, extended or released there",
-    advice: "do not rename or disable EVAL, EVALSHA, GET, SET, PTTL, PEXPIRE or DEL (rename-command), or use another \
-             server",
+    advice: with_moving_rule!(
+        "do not rename or disable EVAL, EVALSHA, GET, SET, PTTL, PEXPIRE or DEL (rename-command), or use another server"
+    ),
 };
 pub(super) static OLD_VERSION: Check = Check {
     code: "old-version",
@@ -64,27 +78,33 @@ pub(super) static EVICTION: Check = Check {
     code: "eviction",
     severity: Severity::Warning,
     consequence: "at maxmemory, it evicts locks and fencing counters, and a second owner can get a lock",
-    advice: "set maxmemory-policy to noeviction",
+    advice: with_moving_rule!(
+        "if the server is a cache, the locks need another one; otherwise set maxmemory-policy to noeviction (writes \
+         then fail at maxmemory)"
+    ),
 };
 pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
-    advice: "set the restart quarantine to the longest TTL in use, or set appendonly to yes and appendfsync to always",
+    advice: "on each server and replica, CONFIG SET appendonly yes, wait until the AOF rewrite succeeds, CONFIG SET \
+             appendfsync always (slows all writes), and only then edit the config file, or a restart erases all data",
 };
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
     severity: Severity::Warning,
     consequence: "after a failover, the new master may lack the most recent locks, and a second owner can get them",
-    advice: "for correctness, use a quorum of independent masters without failover, and let the resource check fencing \
-             tokens",
+    advice: with_moving_rule!(
+        "for correctness, use a quorum of independent masters without failover, and check fencing tokens"
+    ),
 };
 pub(super) static CLOCK: Check = Check {
     code: "clock",
     severity: Severity::Warning,
     consequence: "when the clock is corrected, locks expire early or late; fencing tokens can decrease if counters are \
                   lost",
-    advice: "synchronize the clocks of all machines, for example with NTP",
+    advice: "let NTP slew the clocks of all machines, and start Redis only when its clock is correct: stepping a \
+             server's clock can end its locks early",
 };
 pub(super) static ACL_PUBSUB: Check = Check {
     code: "notice-rights",
@@ -102,13 +122,15 @@ pub(super) static TURN_SLOT: Check = Check {
     code: "turn-slot",
     severity: Severity::Advice,
     consequence: "locks work, but waiters do not take turns, so a busy process can starve the others",
-    advice: "use a database with one shard, or a hashing policy that takes the first {...} of a key as its hash tag",
+    advice: with_moving_rule!(
+        "use a database with one shard, or a hashing policy that takes the first {...} of a key as its hash tag"
+    ),
 };
 pub(super) static FSYNC: Check = Check {
     code: "fsync",
     severity: Severity::Advice,
     consequence: "after a power failure, it may have lost its most recent locks, and a second owner can get them",
-    advice: "set appendfsync to always, or the restart quarantine to the longest TTL in use",
+    advice: "set appendfsync to always, which slows every client's writes",
 };
 pub(super) static ACL_PING: Check = Check {
     code: "ping-right",
@@ -140,7 +162,7 @@ pub(super) static FSYNC_UNCHECKED: Check = Check {
     code: "fsync-unchecked",
     severity: Severity::Unchecked,
     consequence: "unless appendfsync is always, a power failure can make the server lose locks",
-    advice: "grant +config|get with ACL SETUSER, check manually, or set the restart quarantine",
+    advice: "check manually, or grant +config|get with ACL SETUSER, which also reveals passwords such as masterauth",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
@@ -152,7 +174,8 @@ pub(super) static KEYS_UNCHECKED: Check = Check {
     code: "keys-unchecked",
     severity: Severity::Unchecked,
     consequence: "locks on other keys cannot be acquired, and their release notices are not received",
-    advice: "set the key prefix, or compare the keys in use with the user's patterns",
+    advice: "check again with the key prefix that the locks already use (a new one gives different locks), or compare \
+             the keys in use with the user's patterns",
 };
 
 /// The static description of one check.
@@ -188,5 +211,12 @@ impl Finding {
 
     pub(super) fn with_advice(self, advice: String) -> Self {
         Self { advice, ..self }
+    }
+
+    pub(super) fn with_quarantine_advice(mut self) -> Self {
+        self.advice.push_str(
+            "; alternatively, set the restart quarantine to the longest TTL in every process (does not protect done marks)",
+        );
+        self
     }
 }

@@ -160,10 +160,8 @@ fn check_persistence(input: &EvaluationInput, server: &ServerInfo) -> Option<Fin
     let finding = PERSISTENCE.finding(None, "its append-only file (AOF) is disabled".to_owned());
     let severity = if input.nodes.len() > 1 { Severity::Warning } else { Severity::Advice };
     let finding = finding.with_severity(severity);
-    let advice = "set appendonly to yes and appendfsync to always";
-    // Only the servers of a cluster have an `address`. A cluster cannot use the restart quarantine, so replace the
-    // default advice, which suggests it.
-    Some(if server.address.is_some() { finding.with_advice(advice.to_owned()) } else { finding })
+    // Only the servers of a cluster have an `address`. A cluster cannot use the restart quarantine.
+    Some(if server.address.is_some() { finding } else { finding.with_quarantine_advice() })
 }
 
 /// Reports a master that has replicas. This is only advice for a cluster or under Sentinel, where failover is intended.
@@ -215,7 +213,10 @@ fn check_fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
     }
     match info.appendfsync.as_ref()? {
         Ok(policy) if policy == "always" => None,
-        Ok(policy) => Some(FSYNC.finding(Some(&node.name), format!("its appendfsync is {policy}"))),
+        Ok(policy) => {
+            let finding = FSYNC.finding(Some(&node.name), format!("its appendfsync is {policy}"));
+            Some(finding.with_quarantine_advice())
+        }
         Err(message) => {
             Some(FSYNC_UNCHECKED.finding(Some(&node.name), format!("appendfsync: {message}")))
         }

@@ -67,7 +67,8 @@ impl Options {
         };
         if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
             let message = format!(
-                "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; write its value instead"
+                "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; stop all \
+                 clients of the locks for the longest TTL, and write its value instead"
             );
             reporter.warn_about_setting(message);
         }

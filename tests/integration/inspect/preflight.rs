@@ -407,6 +407,32 @@ async fn missing_key_permission_is_reported_on_every_version() {
 }
 
 #[tokio::test]
+async fn advice_on_key_permissions_warns_of_wildcard_only_without_prefix() {
+    let servers = healthy_servers(1);
+    if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
+        return;
+    }
+    let url = servers[0].create_user("limited", "secret", &["~redlatch-*", "&*", "+@all"]);
+    for prefix in ["", "app:"] {
+        let preflight = run_preflight(LockManager::single(&url).key_prefix(prefix)).await;
+        let advice = only_finding(&preflight, "rights").advice();
+        assert_eq!(advice.contains("replace each *"), prefix.is_empty(), "{advice}");
+        assert!(advice.ends_with(&format!(": ~{prefix}* ~{{{prefix}*}}:fence")), "{advice}");
+    }
+}
+
+/// A server that first finds `appendonly yes` at its start ignores its snapshot.
+#[tokio::test]
+async fn advice_on_persistence_enables_aof_on_running_servers_first() {
+    let server = Server::start();
+    let preflight = run_preflight(LockManager::single(server.url())).await;
+    let advice = only_finding(&preflight, "persistence").advice();
+    let steps = ["replica", "CONFIG SET appendonly yes", "rewrite", "config file", "quarantine"];
+    let positions = steps.map(|step| advice.find(step));
+    assert!(positions[0].is_some() && positions.is_sorted(), "{advice}");
+}
+
+#[tokio::test]
 async fn unfenced_manager_needs_no_counter_key_permission() {
     let servers = healthy_servers(1);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {

@@ -95,7 +95,8 @@ impl<'a> FindingView<'a> {
             node: None,
             problem: warning,
             consequence: "this host may not use the locks, the login or the timeout that you intended",
-            advice: "correct the setting, or remove it",
+            advice: "correct the setting, or remove it; if that changes the servers, the database or the key prefix, first \
+                     stop all clients of the locks for the longest TTL (done marks do not move)",
         }
     }
 
