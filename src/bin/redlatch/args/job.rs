@@ -32,8 +32,9 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 /// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords: see --hide-nodes and
 /// --pass-nodes.
 ///
-/// If the lock is lost, or cannot be renewed in time, redlatch terminates the command before the lock expires: with
-/// TERM, then KILL. The exit code is then 70. This covers its process group and, on Linux, all its descendants
+/// If the lock cannot be renewed in time, redlatch terminates the command before the lock expires: with TERM, then KILL.
+/// A deleted key, as after `break`, is detected only at the next renewal, so the next holder can run beside the command
+/// until then. The exit code is 70 in both cases. The signals go to its process group and, on Linux, all its descendants
 /// except daemons that have their own session and whose parent has exited (setsid -f). After a normal exit, only the
 /// processes left in its process group are terminated before the lock is released. If the exit code is 0, they first get
 /// up to 10s to finish, or the --grace time if that is shorter.
@@ -148,7 +149,8 @@ pub(crate) struct JobArgs {
     /// Remove REDLATCH_NODES, which may contain passwords, from the command's environment
     ///
     /// By default, the command gets the server URLs in that variable, unless they came from --nodes-file, so that it
-    /// can call `redlatch` itself.
+    /// can call `redlatch` itself. Other options, such as --key-prefix, are not passed on. Set their variables instead,
+    /// or the inner `redlatch` uses different locks.
     #[arg(long)]
     hide_nodes: bool,
 
