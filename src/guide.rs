@@ -81,6 +81,7 @@ macro_rules! link_definitions {
             "[several jobs]: crate::guide::cron#several-jobs\n",
             "[shared]: crate::guide::using#shared-locks\n",
             "[shutdown]: crate::guide::operations#shutting-down-a-service\n",
+            "[signals]: crate::guide::cli#signals\n",
             "[sql]: crate::guide::correctness#sql\n",
             "[stopped]: crate::guide::cli#which-processes-are-stopped\n",
             "[stored format]: crate::guide::stored_format\n",

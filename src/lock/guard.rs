@@ -387,8 +387,8 @@ impl LockGuard {
     /// Returns a future that completes when at most `early` is left of the lock's validity, so that you can finish or
     /// hand over in time.
     ///
-    /// Extends and renewals postpone the future. With auto-renewal, choose an `early` that is less than the validity
-    /// left when a renewal is due (about two thirds of the TTL). The future then completes only if renewals keep
+    /// Extends and renewals postpone the future. With auto-renewal, choose a TTL of at least twice `early`, and an
+    /// interval of at most the default, a third of the TTL. The future then completes only if renewals keep
     /// failing or have [stopped](crate::LockRequest::max_hold). It completes at once if less than `early` is left, or
     /// if the lock is lost.
     ///

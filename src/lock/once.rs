@@ -86,7 +86,7 @@ impl LockRequest {
     /// the work and marking the key, if the lock is lost, if the mark does not reach a majority of nodes before the TTL
     /// is over (which is logged as a warning), or if a node loses its data. One node can be enough, because the mark may be
     /// on a bare majority and is not healed. If running twice does harm, the protected resource must reject the second run,
-    /// using an idempotency key or the [fencing token](LockGuard::fencing_token).
+    /// using an idempotency key or a unique constraint. A fencing token does not help, because the second run has a higher one.
     ///
     /// # Cancel safety
     ///
@@ -117,7 +117,7 @@ impl LockRequest {
     /// }
     /// # Ok(()) }
     /// ```
-    #[doc(alias("idempotent", "at_most_once"))]
+    #[doc(alias = "idempotent")]
     pub async fn run_once<T, E>(
         self,
         keep: Duration,
@@ -180,6 +180,9 @@ impl LockGuard {
     /// over the key, not even the one that marked it. Only [`forget_marks`](crate::LockManager::forget_marks) and the
     /// command `redlatch break` remove the mark early. A [`min_hold`](LockRequest::min_hold) no longer applies.
     ///
+    /// A caller that waits gets the lock when the mark expires, and repeats the work. So take the lock with `try_acquire`,
+    /// and skip the work if the error [`is_contended`](Error::is_contended).
+    ///
     /// A key counts as done for as long as a majority of nodes has the mark. The mark is written only where the lock
     /// was held, which after a contended acquire may be a bare majority. While one of those nodes is down, later
     /// callers can get [`Error::Unavailable`] instead of the mark. A node that loses its data loses the mark too. If
@@ -204,7 +207,7 @@ impl LockGuard {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::in_memory();
-    /// let guard = manager.lock("import:2026-11-27").await?;
+    /// let guard = manager.lock("import:2026-11-27").try_acquire().await?;
     /// guard.complete(Duration::from_secs(86_400)).await?;
     /// assert!(manager.lock("import:2026-11-27").try_acquire().await.unwrap_err().is_contended());
     /// # Ok(()) }

@@ -76,8 +76,8 @@ impl LockSetRequest {
     /// held or has waiters, the request keeps only the keys that sort before it, and locks the others one by one in sorted
     /// order, in a round trip each. With a zero timeout or without retries, it locks all keys in that way.
     ///
-    /// Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks, acquire those in the same
-    /// order, or do not hold them while you wait for `lock_all`.
+    /// Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks, acquire those in sorted
+    /// order too, **and** hold none while you wait for `lock_all`.
     ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.

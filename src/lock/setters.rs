@@ -280,8 +280,11 @@ macro_rules! setters {
         ///
         /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). If
         /// you release earlier, the key stays until the time is over, and no client can acquire it. Use this for a
-        /// short job that several hosts start on the same schedule: a host whose clock is late still finds the key, and
-        /// does not run the job again. Waiters are notified of the release, so that they retry when the key expires.
+        /// short job that several hosts start on the same schedule: a host whose clock is late still finds the key.
+        ///
+        /// **A host that waits gets the lock when the key expires, and runs the job again.** So give `run` a
+        /// [`wait_timeout`](Self::wait_timeout) of zero, or replace `acquire` with [`try_acquire`](Self::try_acquire), and
+        /// skip the job if the error [`is_contended`](crate::Error::is_contended).
         ///
         /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
         /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed

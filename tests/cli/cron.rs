@@ -122,7 +122,7 @@ async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
     let job = format!("echo \"$1\" >> '{}'; sleep 1", log.display());
     let hosts = join_all((0..3).map(|_| Host::new(&server, &job))).await;
     for ended in join_all(hosts.iter().map(|host| host.cron().finish())).await {
-        ended.assert_code(0).assert_silent();
+        ended.assert_silent();
     }
     let ran = || fs::read_to_string(&log).unwrap();
     let today = ran().trim().to_owned();
@@ -152,12 +152,33 @@ async fn breaking_hung_job_lets_another_host_run_it() {
     })
     .await;
     hosts[0].shell(blocks("sh")[3], "bin").await.assert_code(0).assert_stdout("broke nightly");
-    let mut codes: Vec<_> = join_all(jobs.into_iter().map(Running::finish))
-        .await
-        .iter()
-        .map(|ended| ended.code)
-        .collect();
-    codes.sort_unstable();
-    assert_eq!(codes, [0, 70]);
+    let ended = join_all(jobs.into_iter().map(Running::finish)).await;
+    let mut outputs: Vec<_> = ended.iter().map(|ended| ended.out.trim()).collect();
+    outputs.sort_unstable();
+    assert_eq!(outputs, ["", "nightly: exit code 70"]);
     assert!(shared.path().join("ran").exists());
+}
+
+#[tokio::test]
+async fn silent_failure_of_job_is_reported_and_not_marked_as_done() {
+    let server = Server::start();
+    for (job, code) in [("kill -KILL $$", 137), ("exit 3", 3)] {
+        let host = Host::new(&server, job).await;
+        host.cron().finish().await.assert_stdout(&format!("nightly: exit code {code}"));
+        assert_eq!(server.get("jobs:nightly"), None);
+    }
+}
+
+#[tokio::test]
+async fn killed_job_under_second_lock_is_reported_and_not_marked_as_done() {
+    let server = Server::start();
+    let host = Host::new(&server, "true").await;
+    host.script("backup", "kill -KILL $$");
+    host.script("prune", "kill -KILL $$");
+    let lines = format!("set -a; . /etc/redlatch.env\n{}", blocks("text")[0]);
+    let ended = host.shell(&lines, "bin").await;
+    for name in ["backup", "prune"] {
+        ended.assert_stdout(&format!("{name}: exit code 137"));
+        assert_eq!(server.get(&format!("jobs:{name}")), None);
+    }
 }

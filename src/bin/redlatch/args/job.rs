@@ -29,8 +29,8 @@ const MAX_INSPECTED_SLOTS: usize = 8;
 ///
 /// The command gets the lock's name in the environment variable REDLATCH_KEY, and its fencing token in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each holder. The protected resource should reject a token
-/// lower than the highest it has seen. The command also gets REDLATCH_NODES, including passwords: see --hide-nodes and
-/// --pass-nodes.
+/// lower than the highest it has seen for the same REDLATCH_KEY, but compare a reader's token (--shared) only with those
+/// of writers. The command also gets REDLATCH_NODES, including passwords: see --hide-nodes and --pass-nodes.
 ///
 /// If the lock cannot be renewed in time, redlatch terminates the command before the lock expires: with TERM, then KILL.
 /// A deleted key, as after `break`, is detected only at the next renewal, so the next holder can run beside the command
