@@ -56,7 +56,8 @@ impl LockManagerBuilder {
     }
 
     /// Sets how long Redis keeps a lock that is not extended. A request can override it. Default: 30 seconds, or
-    /// the [restart quarantine](Self::restart_quarantine) if that is shorter.
+    /// the [restart quarantine](Self::restart_quarantine) if that is shorter. With [`from_env`](Self::from_env), a quarantine
+    /// from the environment is the default even if it is longer.
     ///
     /// The TTL has the same limits as [that of a request](crate::LockRequest::ttl).
     ///
@@ -322,8 +323,8 @@ impl LockManagerBuilder {
     /// rustls, a drift factor outside `[0, 1)`, a timeout of zero, a TTL or retention out of range, or an invalid
     /// holder name.
     ///
-    /// If two different addresses refer to the same server, this is detected only when the nodes are used: the first
-    /// acquire then fails with [`Error::Config`].
+    /// If two different addresses refer to the same server, this is detected only when the nodes are used, and only if
+    /// `INFO` gives its run ID: the first acquire then fails with [`Error::Config`].
     pub fn build(mut self) -> Result<LockManager> {
         if let Some(max_ttl) = self.settings.restart_quarantine.filter(|_| !self.is_ttl_explicit) {
             self.settings.ttl = self.settings.ttl.min(max_ttl);

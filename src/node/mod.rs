@@ -180,9 +180,9 @@ impl Node {
     /// twemproxy. `?client_info=no` in the URL does the same. By default the library's name is sent so that it appears
     /// in `CLIENT LIST`, and an error reply is ignored.
     ///
-    /// This applies to connections made from a URL, including that of [`with_notices`](Self::with_notices). For a pool,
-    /// use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Before version 1.8.6 of the `redis` crate, connections
-    /// to a cluster always send `CLIENT SETINFO`.
+    /// This applies to connections made from a URL, including that of an earlier [`with_notices`](Self::with_notices). For
+    /// a pool, use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Before version 1.8.6 of the `redis` crate,
+    /// connections to a cluster always send `CLIENT SETINFO`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};

@@ -227,7 +227,7 @@ impl Run {
 /// does, and campaigns again. `lead` keeps retrying through outages of any length.
 ///
 /// When the command exits, redlatch resigns and exits with the command's code, so run it under a supervisor such as
-/// systemd. On TERM or INT, redlatch terminates the command, resigns and exits. The command gets its term in
+/// systemd. redlatch forwards TERM and INT, and resigns only when the command has exited. The command gets its term in
 /// REDLATCH_FENCING_TOKEN: a number that increases with each leader.
 ///
 /// A standby ignores USR1, USR2, TTIN and TTOU, and HUP unless it has a terminal.

@@ -52,7 +52,8 @@ pub(crate) struct Options {
     /// rediss:// with TLS. A cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels,
     /// with the master's password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. A part
     /// without :// belongs to the preceding URL. Command lines are visible to all users of the machine, so put
-    /// passwords in REDLATCH_NODES or a file. In usernames and passwords, write # as %23, / as %2F, ? as %3F, @ as %40.
+    /// passwords in REDLATCH_NODES or a file. In usernames and passwords, write # as %23, / as %2F, ? as %3F, @ as %40,
+    /// % as %25.
     #[arg(long, global = true, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 
@@ -74,9 +75,9 @@ pub(crate) struct Options {
     /// Give up if too few servers are available for this long [default: the value of --wait, or 5s] [env: REDLATCH_OUTAGE_PATIENCE]
     ///
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
-    /// then 69. `run --no-wait` and `run --once` do not wait for a holder, but do retry an outage for this long, and at
-    /// most for half of --min-hold or --once. With 0, an outage fails at once. So does a wrong password or a missing ACL
-    /// permission. `lead` keeps retrying through outages.
+    /// then 69. `run --no-wait`, and `run --once` without --wait, do not wait for a holder, but do retry an outage for this
+    /// long, and at most for half of --min-hold or --once. With 0, an outage fails at once. So does a wrong password or a
+    /// missing ACL permission. `lead` keeps retrying through outages.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,
 
