@@ -506,7 +506,7 @@ impl LockGuard {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::in_memory();
-    /// manager.lock("at most once in 30 s").await?.forget();
+    /// manager.lock("at most once in 30 s").try_acquire().await?.forget();
     /// assert!(manager.inspect("at most once in 30 s").await?.is_held());
     /// # Ok(()) }
     /// ```

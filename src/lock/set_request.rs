@@ -77,7 +77,7 @@ impl LockSetRequest {
     /// order, in a round trip each. With a zero timeout or without retries, it locks all keys in that way.
     ///
     /// Two `lock_all` requests therefore cannot deadlock. To avoid a deadlock with single locks, acquire those in sorted
-    /// order too, **and** hold none while you wait for `lock_all`.
+    /// order too (as strings: `a:10` before `a:9`), **and** hold none while you wait for `lock_all`.
     ///
     /// While the request waits, it extends the locks that it already holds. If one of those locks is lost, for example
     /// in an outage longer than the TTL, the request releases the rest and starts again.

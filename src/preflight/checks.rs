@@ -10,7 +10,7 @@ macro_rules! with_moving_rule {
     ($advice:literal) => {
         concat!(
             $advice,
-            "; before you move the locks, stop all their clients for the longest TTL (done marks do not move)"
+            "; before you move the locks, stop all their clients for the longest TTL or minimum hold (done marks do not move)"
         )
     };
 }
@@ -87,15 +87,16 @@ pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
-    advice: "on each server and replica, CONFIG SET appendonly yes, wait until the AOF rewrite succeeds, CONFIG SET \
-             appendfsync always (slows all writes), and only then edit the config file, or a restart erases all data",
+    advice: "on each server and replica, CONFIG SET appendonly yes, wait until INFO shows no AOF rewrite pending or \
+             failed, CONFIG SET appendfsync always (slows all writes), then edit the config file (editing only the file \
+             erases all data)",
 };
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
     severity: Severity::Warning,
     consequence: "after a failover, the new master may lack the most recent locks, and a second owner can get them",
     advice: with_moving_rule!(
-        "for correctness, use a quorum of independent masters without failover, and check fencing tokens"
+        "for correctness, use a quorum of independent masters without failover, and let the resource check fencing tokens"
     ),
 };
 pub(super) static CLOCK: Check = Check {
@@ -215,7 +216,7 @@ impl Finding {
 
     pub(super) fn with_quarantine_advice(mut self) -> Self {
         self.advice.push_str(
-            "; alternatively, set the restart quarantine to the longest TTL in every process (does not protect done marks)",
+            "; or give all processes a restart quarantine of the longest TTL in use (does not protect done marks)",
         );
         self
     }

@@ -96,7 +96,7 @@ impl<'a> FindingView<'a> {
             problem: warning,
             consequence: "this host may not use the locks, the login or the timeout that you intended",
             advice: "correct the setting, or remove it; if that changes the servers, the database or the key prefix, first \
-                     stop all clients of the locks for the longest TTL (done marks do not move)",
+                     stop all clients of the locks for the longest TTL or minimum hold (done marks do not move)",
         }
     }
 
