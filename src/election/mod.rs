@@ -310,7 +310,8 @@ impl Election {
                     worst_failure = CampaignFailure::Contended;
                     match guard
                         .while_held(
-                            work.clone()(&mut state, &guard).instrument(guard.begin_scope()),
+                            Box::pin(work.clone()(&mut state, &guard))
+                                .instrument(guard.begin_scope()),
                         )
                         .await
                     {

@@ -131,7 +131,7 @@ impl LockRequest {
             }
             Once::Done { retry_after } => return Ok(Once::Done { retry_after }),
         };
-        match guard.while_held(work(&guard).instrument(guard.begin_scope())).await? {
+        match guard.while_held(Box::pin(work(&guard)).instrument(guard.begin_scope())).await? {
             Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
             Err(error) => {
                 warn_if_unconfirmed(guard.release().await);

@@ -185,7 +185,7 @@ impl LockSetRequest {
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&LockSet) -> T) -> Result<T> {
         self.options.auto_renew = true;
         let set = self.acquire().await?;
-        let value = set.while_held(work(&set).instrument(set.begin_scope())).await?;
+        let value = set.while_held(Box::pin(work(&set)).instrument(set.begin_scope())).await?;
         check_release(set.release().await)?;
         Ok(value)
     }

@@ -10,4 +10,5 @@ mod drops;
 mod idle_runtime;
 mod plain_threads;
 mod runtimes;
+mod stack;
 mod thread_exit;
