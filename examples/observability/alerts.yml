@@ -5,12 +5,13 @@ groups:
       # The first failure of a process creates its series, which has no increase. So this rule, RedlatchUnavailable and
       # RedlatchReleasesFail also match a series that is new: it had no sample for an hour, or was missing from a successful
       # scrape, as after a restart. A failure during a gap in the scrapes can be missed, so alert on `up == 0` too.
+      # `offset 1m` prevents a false alarm while `up` is one sample ahead, and `max by` allows a relabelled target.
       - alert: RedlatchLockLost
         expr: |
           increase(redlatch_losses_total{reason!="closed"}[5m]) > 0
             or (redlatch_losses_total{reason!="closed"} unless last_over_time(redlatch_losses_total[1h] offset 5m))
-            or (redlatch_losses_total{reason!="closed"} unless redlatch_losses_total offset 5m)
-              and on (job, instance) up offset 5m == 1
+            or (redlatch_losses_total{reason!="closed"} and count_over_time(redlatch_losses_total[5m] offset 1m)
+              < on (job, instance) group_left max by (job, instance) (sum_over_time(up[5m] offset 1m)))
         labels:
           severity: warning
         annotations:
@@ -22,8 +23,8 @@ groups:
           sum by (job) (
             increase(redlatch_acquire_seconds_count{outcome="unavailable"}[5m]) > 0
               or (redlatch_acquire_seconds_count{outcome="unavailable"} unless last_over_time(redlatch_acquire_seconds_count[1h] offset 5m))
-              or (redlatch_acquire_seconds_count{outcome="unavailable"} unless redlatch_acquire_seconds_count offset 5m)
-                and on (job, instance) up offset 5m == 1
+              or (redlatch_acquire_seconds_count{outcome="unavailable"} and count_over_time(redlatch_acquire_seconds_count[5m] offset 1m)
+                < on (job, instance) group_left max by (job, instance) (sum_over_time(up[5m] offset 1m)))
           ) > 0
         labels:
           severity: critical
@@ -49,8 +50,8 @@ groups:
           sum by (job) (
             increase(redlatch_release_failures_total[5m]) > 0
               or (redlatch_release_failures_total unless last_over_time(redlatch_release_failures_total[1h] offset 5m))
-              or (redlatch_release_failures_total unless redlatch_release_failures_total offset 5m)
-                and on (job, instance) up offset 5m == 1
+              or (redlatch_release_failures_total and count_over_time(redlatch_release_failures_total[5m] offset 1m)
+                < on (job, instance) group_left max by (job, instance) (sum_over_time(up[5m] offset 1m)))
           ) > 0
         labels:
           severity: warning
