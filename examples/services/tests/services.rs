@@ -103,6 +103,7 @@ async fn assert_makes_each_report_once(binary: &str) {
     let output = timeout(TIMEOUT, command(binary).output()).await.unwrap().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
+    assert!(!text.contains("closed"), "{text}");
     let made = text.lines().filter_map(|line| line.split_once("has made report "));
     let mut reports: Vec<_> = made.map(|(_, report)| report).collect();
     assert!(reports.len() >= 3, "{text}");

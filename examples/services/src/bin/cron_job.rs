@@ -19,8 +19,8 @@ use std::{
 
 use redlatch::{LockManager, LockRequest, Once, Result};
 use shared::{Log, manager, nodes};
-use tokio::sync::Semaphore;
-use tokio_cron_scheduler::{Job, JobScheduler};
+use tokio::sync::{RwLock, Semaphore};
+use tokio_cron_scheduler::{Job, JobScheduler, JobSchedulerError};
 
 const EVERY: Duration = Duration::from_secs(2);
 /// A value for the demonstration. Set it above your job's longest run. It does not stop blocking or spawned work.
@@ -31,14 +31,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = nodes(1)?;
     let log = Log::start("A scheduled job on two replicas", &nodes);
     let runs = Arc::new(Semaphore::new(0)); // gains one permit per finished report
+    let is_stopped = Arc::new(RwLock::new(false)); // each running job holds a read lock
 
     let mut replicas = Vec::new();
     for name in ["replica 1", "replica 2"] {
         let manager = manager(nodes.clone())?;
-        let (job_manager, runs) = (manager.clone(), runs.clone());
+        let (job_manager, runs, is_stopped) = (manager.clone(), runs.clone(), is_stopped.clone());
         let job = Job::new_async("*/2 * * * * *", move |_, _| {
-            let (manager, runs) = (job_manager.clone(), runs.clone());
+            let (manager, runs, is_stopped) =
+                (job_manager.clone(), runs.clone(), is_stopped.clone());
             Box::pin(async move {
+                let is_stopped = is_stopped.read().await;
+                if *is_stopped {
+                    return;
+                }
                 let period = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / EVERY.as_secs();
                 let outcome = report(&manager, period).await;
                 log.print(name, describe(&outcome));
@@ -55,8 +61,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // A real service would wait for a signal.
     let _three = runs.acquire_many(3).await?;
-    for (mut scheduler, manager) in replicas {
+    Ok(shut_down(replicas, &is_stopped).await?)
+}
+
+async fn shut_down(
+    mut replicas: Vec<(JobScheduler, LockManager)>,
+    is_stopped: &RwLock<bool>,
+) -> Result<(), JobSchedulerError> {
+    for (scheduler, _) in &mut replicas {
         scheduler.shutdown().await?;
+    }
+    // `shutdown` does not wait for running jobs, which `close` would cancel, and a job that was due can still start after it.
+    *is_stopped.write().await = true;
+    for (_, manager) in replicas {
         manager.close().await;
     }
     Ok(())
@@ -89,6 +106,23 @@ fn describe(outcome: &Result<Once<u64, String>>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn shutdown_closes_manager_only_after_running_job() {
+        let (manager, is_stopped) = (LockManager::in_memory(), RwLock::new(false));
+        let replicas = vec![(JobScheduler::new().await.unwrap(), manager.clone())];
+        let running = is_stopped.read().await;
+        let job = async {
+            let _running = running;
+            tokio::time::sleep(EVERY).await;
+            report(&manager, 7).await
+        };
+        let (stopped, outcome) = tokio::join!(shut_down(replicas, &is_stopped), job);
+        stopped.unwrap();
+        assert_eq!(outcome.unwrap(), Once::Ran(7));
+        assert!(*is_stopped.read().await);
+        assert!(matches!(report(&manager, 8).await, Err(redlatch::Error::Closed)));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn standby_makes_report_after_holder_crashes() {
