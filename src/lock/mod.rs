@@ -121,8 +121,8 @@ async fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
 
 /// Runs `work` while `guard` holds its auto-renewed lock, then releases the lock.
 ///
-/// Every scoped method boxes the work's future as soon as it is created. A debug build copies a future on the stack at each
-/// move, even into a helper that would box it, so large work could otherwise overflow the stack.
+/// Every async scoped method boxes the work's future as soon as it is created. A debug build copies a future on the stack at
+/// each move, even into a helper that would box it, so large work could otherwise overflow the stack.
 async fn run_locked<T>(guard: LockGuard, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
     let value = guard.while_held(Box::pin(work(&guard)).instrument(guard.begin_scope())).await?;
     check_release(guard.release().await)?;

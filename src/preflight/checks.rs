@@ -87,9 +87,9 @@ pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
-    advice: "on each server and replica, CONFIG SET appendonly yes, wait until INFO shows no AOF rewrite pending or \
-             failed, CONFIG SET appendfsync always (slows all writes), then edit the config file (editing only the file \
-             erases all data)",
+    advice: "on each server and replica, CONFIG SET appendonly yes, wait until INFO shows no AOF rewrite running, \
+             scheduled or failed, CONFIG SET appendfsync always (slows all writes), then edit the config file (editing only \
+             the file erases all data at a restart)",
 };
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
@@ -216,7 +216,7 @@ impl Finding {
 
     pub(super) fn with_quarantine_advice(mut self) -> Self {
         self.advice.push_str(
-            "; or give all processes a restart quarantine of the longest TTL in use (does not protect done marks)",
+            "; or give all processes a restart quarantine of the longest TTL or minimum hold (does not protect done marks)",
         );
         self
     }

@@ -427,7 +427,8 @@ async fn advice_on_persistence_enables_aof_on_running_servers_first() {
     let server = Server::start();
     let preflight = run_preflight(LockManager::single(server.url())).await;
     let advice = only_finding(&preflight, "persistence").advice();
-    let steps = ["replica", "CONFIG SET appendonly yes", "rewrite", "config file", "erases"];
+    let steps =
+        ["replica", "CONFIG SET appendonly yes", "rewrite", "config file", "erases", "quarantine"];
     let positions = steps.map(|step| advice.find(step));
     assert!(positions[0].is_some() && positions.is_sorted(), "{advice}");
 }

@@ -83,8 +83,8 @@ pub(crate) struct Options {
 
     /// Ignore servers that restarted less than this long ago: they may have lost their locks [default: off] [env: REDLATCH_RESTART_QUARANTINE]
     ///
-    /// Set it to the longest TTL in use, and to the same value for all processes that share locks. The uptime comes
-    /// from INFO. A quarantine does not protect the done marks of --once.
+    /// Set it to the longest TTL or --min-hold in use, and to the same value for all processes that share locks. The
+    /// uptime comes from INFO. A quarantine does not protect the done marks of --once.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) restart_quarantine: Option<Duration>,
 
