@@ -37,7 +37,8 @@ def offered(binary):
     def look(path):
         text = run(binary, [*path, "--help"], "")[1]
         place = " ".join(path) or "-"
-        for block in re.split(r"\n(?=\s+-{1,2}\w)", text):
+        # clap indents an option by 2 or 6 spaces. A line with more is a description, which can start with an option's name.
+        for block in re.split(r"\n(?= {2,6}-{1,2}\w)", text):
             names = re.match(r"\s+(?:(-\w)(?:, |\n|$| ))?(--[\w-]+)?", block)
             default = re.search(r"\[default: ([^\]]*)\]", re.sub(r"\s+", " ", block))
             for name in filter(None, names.groups() if names else ()):
