@@ -64,7 +64,7 @@ pub(crate) mod established;
 mod native_driver;
 mod outcome;
 mod pipeline;
-mod quarantine;
+pub(crate) mod quarantine;
 mod queue;
 mod reconnect;
 mod redis_rs_driver;

@@ -46,17 +46,19 @@ impl ServerRun {
     /// second is subtracted. If the server's clock was set back, the uptime can be negative, which counts as zero.
     pub(super) fn parse(info: &str) -> Self {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
-        // Some services that are not a single server report an ID of all zeros.
-        let id = field("run_id:").map(str::trim).filter(|id| id.bytes().any(|byte| byte != b'0'));
         let seconds =
             field("uptime_in_seconds:").and_then(|value| value.trim().parse::<i64>().ok());
         let lower_bound =
             |seconds: i64| u64::try_from(seconds.saturating_sub(1)).unwrap_or_default();
-        Self {
-            id: id.map(str::to_owned),
-            uptime: seconds.map(lower_bound).map(Duration::from_secs),
-        }
+        Self { id: parse_run_id(info), uptime: seconds.map(lower_bound).map(Duration::from_secs) }
     }
+}
+
+/// Returns the run ID in the output of `INFO`, unless it is empty or all zeros. Some services that are not a single
+/// server report such an ID.
+pub(crate) fn parse_run_id(info: &str) -> Option<String> {
+    let id = info.lines().find_map(|line| line.strip_prefix("run_id:"))?.trim();
+    id.bytes().any(|byte| byte != b'0').then(|| id.to_owned())
 }
 
 /// The runs seen so far, by node name.

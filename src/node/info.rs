@@ -7,7 +7,7 @@ use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
 use super::missing_masters::{self, MissingMasters};
 use crate::{
-    connection::ManagedConnection,
+    connection::{ManagedConnection, quarantine::parse_run_id},
     error::NodeError,
     protocol::{
         error::{self, Failure, TurnKeyError},
@@ -419,7 +419,7 @@ impl ServerInfo {
         let write_error = write_errors.into_iter().find(is_reported);
         Self {
             address: None,
-            run_id: field("run_id"),
+            run_id: parse_run_id(info),
             redis_version: field("redis_version"),
             valkey_version: field("valkey_version"),
             mode: field("redis_mode").or_else(|| field("server_mode")),
@@ -499,6 +499,14 @@ mod tests {
             (Some(1000), Some(0), Some(true))
         );
         assert_eq!(server.maxmemory_policy.as_deref(), Some("allkeys-lru"));
+    }
+
+    #[test]
+    fn server_info_ignores_empty_run_id_and_run_id_of_zeros() {
+        for (reported, expected) in [("", None), ("0000", None), ("00a0", Some("00a0"))] {
+            let server = ServerInfo::parse(&format!("# Server\r\nrun_id:{reported}\r\n"));
+            assert_eq!(server.run_id.as_deref(), expected, "{reported:?}");
+        }
     }
 
     #[test]
