@@ -134,7 +134,9 @@ async fn many_guards_dropped_during_outage_are_released_later(fixture: Fixture) 
     drop(guards);
     tokio::time::sleep(millis(500)).await;
     fixture.servers()[0].resume();
-    fixture.wait_until_empty("k99").await;
+    for n in 0..100 {
+        fixture.wait_until_empty(&format!("k{n}")).await;
+    }
 }
 
 /// The release is retried until the expiry set by the extend, not just until the original one.
