@@ -81,9 +81,32 @@ async fn password_timeout_kills_command_and_its_children() {
     let mut command = with_password_command(password_command, &url, &args);
     workdir.apply_to(&mut command);
     let ended = run(command).await;
-    ended.assert_code(69).assert_stderr("password command `echo` took longer than 3 s");
+    let cause = "provider failed - Io: the password command `echo` took longer than 3 s";
+    ended.assert_code(69).assert_stderr(cause);
     assert!(!ended.err.contains("hunter2"), "{ended:?}");
     workdir.wait_for_exit("sleeper").await;
+}
+
+/// The retries run the command again, so the error itself may only be a node timeout.
+#[tokio::test]
+async fn password_timeout_at_startup_causes_warning() {
+    let (_server, url) = server_with_password();
+    let args = ["-q", "--password-timeout", "3s", "run", "k", "true"];
+    let ended = run(with_password_command("sleep 600", &url, &args)).await;
+    ended
+        .assert_code(69)
+        .assert_stderr("the password command `sleep` took longer than 3 s; it cannot prompt");
+    assert_eq!(ended.err.matches("--password-timeout").count(), 1, "{ended:?}");
+}
+
+#[tokio::test]
+async fn run_retries_password_command_after_timeout_at_startup() {
+    let ((_server, url), workdir) = (server_with_password(), WorkDir::new());
+    let password_command = "mkdir first 2>/dev/null && sleep 600; echo right";
+    let args = ["--password-timeout", "3s", "--outage-patience", "1h", "run", "k", "true"];
+    let mut command = with_password_command(password_command, &url, &args);
+    workdir.apply_to(&mut command);
+    run(command).await.assert_code(0).assert_stderr("--password-timeout");
 }
 
 #[tokio::test]
@@ -97,6 +120,7 @@ async fn password_command_with_endless_or_empty_output_fails() {
             run(with_password_command(password_command, &url, &["--node-timeout", "10s", "ping"]))
                 .await;
         ended.assert_code(69).assert_stdout(expected);
+        assert!(!ended.err.contains("--password-timeout"), "{ended:?}");
     }
     assert!(started.elapsed() < secs(20), "both must fail before the password timeout");
 }

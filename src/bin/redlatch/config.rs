@@ -294,7 +294,11 @@ impl Login {
 
     /// Runs the password command in advance, so that its run time does not count against the node timeout. Returns the
     /// signal that interrupted the command, if any.
-    pub(crate) async fn prefetch_password(&self, task: &Task) -> Option<Signal> {
+    pub(crate) async fn prefetch_password(
+        &self,
+        task: &Task,
+        reporter: &Reporter,
+    ) -> Option<Signal> {
         let password = self.password.as_ref()?;
         // By default these signals would terminate redlatch immediately and orphan the password command.
         let ignored = if matches!(task, Task::Lead(_)) { standby::ignored_signals() } else { &[] };
@@ -302,7 +306,7 @@ impl Login {
         select! {
             biased;
             signal = standby::next_signal(&mut signals, ignored) => return Some(signal),
-            () = password.prefetch() => {}
+            () = password.prefetch(reporter) => {}
         }
         // `run`, `lead` and `list --watch` handle signals themselves. The other subcommands need the default actions.
         if !matches!(task, Task::Run(_) | Task::Lead(_) | Task::List { watch: true, .. }) {

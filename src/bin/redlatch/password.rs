@@ -22,7 +22,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{output::format::short_duration, process::child::OTHER_CHILDREN};
+use crate::{
+    output::{event::Event, format::short_duration, reporter::Reporter},
+    process::child::OTHER_CHILDREN,
+};
 
 /// Default time limit for one run of the password command.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +59,17 @@ struct Fetch {
 struct FetchResult {
     fetched_at: Instant,
     password: Result<String, String>,
+    /// Whether the command was killed at its time limit.
+    is_timeout: bool,
+}
+
+/// Why a run of the command gave no password. The text follows "the password command".
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error("took longer than {}", short_duration(*.0))]
+    Timeout(Duration),
+    #[error("{0}")]
+    Failed(String),
 }
 
 impl Password {
@@ -66,8 +80,15 @@ impl Password {
 
     /// Runs the command in advance, because it may take longer than a request waits for a connection. The first
     /// connection to each node then uses the result, or reports its error.
-    pub(crate) async fn prefetch(&self) {
-        let _result = self.0.fetch(0).result.await;
+    ///
+    /// Warns if the command times out. A retry runs it again, and fails with a node timeout that hides the cause.
+    pub(crate) async fn prefetch(&self, reporter: &Reporter) {
+        let result = self.0.fetch(0).result.await;
+        if let FetchResult { password: Err(error), is_timeout: true, .. } = result {
+            let message =
+                format!("{error}; it cannot prompt, and if it is slow, raise --password-timeout");
+            reporter.emit(&Event::Warning { message });
+        }
     }
 
     /// Returns the credentials provider for one node. The provider never reuses a result for a later connection,
@@ -117,9 +138,10 @@ impl Fetch {
         let command = command.to_owned();
         let result = async move {
             let password = run_password_command(&command, time_limit).await;
+            let is_timeout = matches!(password, Err(RunError::Timeout(_)));
             let password = password
                 .map_err(|problem| format!("the password command{program_label} {problem}"));
-            FetchResult { fetched_at: Instant::now(), password }
+            FetchResult { fetched_at: Instant::now(), password, is_timeout }
         };
         let result = result.boxed().shared();
         // Keep the command running if the connection attempt is cancelled, so that the next attempt can use the result.
@@ -144,19 +166,22 @@ fn program_label(command: &str) -> String {
     if is_plain { format!(" `{program}`") } else { String::new() }
 }
 
-/// Runs the command and returns its output without surrounding white space and one pair of quotes, or a description of
-/// the failure.
-async fn run_password_command(command: &str, time_limit: Duration) -> Result<String, String> {
+/// Runs the command and returns the password that it prints.
+async fn run_password_command(command: &str, time_limit: Duration) -> Result<String, RunError> {
     // Keeps the job's reaper from consuming this child's exit status.
     let _pause_reaping = OTHER_CHILDREN.read().await;
-    let mut subprocess =
-        Subprocess::start(command).map_err(|error| format!("cannot be started: {error}"))?;
+    let mut subprocess = Subprocess::start(command)
+        .map_err(|error| RunError::Failed(format!("cannot be started: {error}")))?;
     let printed = timeout(time_limit, subprocess.wait_for_output()).await;
-    let printed =
-        printed.unwrap_or_else(|_| Err(format!("took longer than {}", short_duration(time_limit))));
     subprocess.kill_and_wait().await;
+    let printed = printed.map_err(|_| RunError::Timeout(time_limit))?;
+    printed.and_then(parse_password).map_err(RunError::Failed)
+}
+
+/// Returns the command's output without surrounding white space and one pair of quotes, or a description of the failure.
+fn parse_password(printed: Vec<u8>) -> Result<String, String> {
     let text =
-        internals::config::decode(printed?).map_err(|_| "printed something that is not UTF-8")?;
+        internals::config::decode(printed).map_err(|_| "printed something that is not UTF-8")?;
     // `read` does no I/O: it only trims and unquotes.
     internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }

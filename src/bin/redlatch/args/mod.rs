@@ -249,7 +249,7 @@ pub(crate) struct AuthArgs {
     ///
     /// For short-lived tokens and rotating passwords. The username comes from the URL, as in redis://USER:@host;
     /// without one, the default user is used. With Sentinel, this is the master's password. The command gets no input,
-    /// and may print up to 64 kB. A failure counts as an outage: see --wait and --outage-patience.
+    /// must not prompt, and may print up to 64 kB. A failure counts as an outage: see --wait and --outage-patience.
     #[arg(long, global = true, value_name = "COMMAND")]
     pub(crate) password_command: Option<String>,
 

@@ -50,7 +50,7 @@ fn run_on_runtime(mut cli: Cli, reporter: &Reporter) -> u8 {
                     Ok(loaded) => loaded,
                     Err(failure) => return report_failure(&failure, reporter),
                 };
-                match login.prefetch_password(&cli.task).await {
+                match login.prefetch_password(&cli.task, reporter).await {
                     Some(signal) => exit::record_signal(signal),
                     None => run_task(cli, &manager, reporter).await,
                 }
