@@ -27,7 +27,8 @@ pub(super) static NOT_MASTER: Check = Check {
     code: "not-master",
     severity: Severity::Critical,
     consequence: "it refuses writes, or loses them, so it cannot hold locks",
-    advice: "use the master's address; with Sentinel, use redis-sentinel://host1:26379,host2:26379/master-name",
+    advice: "use the master's address; with Sentinel, use redis-sentinel://host1:26379,host2:26379/master-name \
+             (rediss-sentinel:// for TLS)",
 };
 pub(super) static WRITES_REFUSED: Check = Check {
     code: "no-writes",
@@ -72,7 +73,7 @@ pub(super) static CLUSTER_SERVER: Check = Check {
     code: "cluster-server",
     severity: Severity::Warning,
     consequence: "it refuses locks whose slots belong to other servers",
-    advice: "use a cluster URL, as in redis-cluster://host1:7000,host2:7000",
+    advice: "use a cluster URL, as in redis-cluster://host1:7000,host2:7000 (rediss-cluster:// for TLS)",
 };
 pub(super) static EVICTION: Check = Check {
     code: "eviction",

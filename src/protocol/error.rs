@@ -70,7 +70,8 @@ const LOOKUP_FAILED: &str = "the dns lookup of";
 const UNKNOWN_COMMAND_MESSAGES: [&str; 2] = ["unknown command", "unknown redis command"];
 /// Lowercase parts of the messages with which a Sentinel rejects our first commands. Redis 6 has backticks for the quotes.
 const SENTINEL_MESSAGES: [&str; 3] = ["command 'evalsha'", "command 'eval'", "command 'select'"];
-const SENTINEL_HINT: &str = "; if this is a Sentinel, use `redis-sentinel://`";
+const SENTINEL_HINT: &str =
+    "; if this is a Sentinel, use `redis-sentinel://` or `rediss-sentinel://` (TLS)";
 /// Lowercase parts of messages which show that a script failed. The server normally adds the script's location
 /// (`@user_script`). The other entries match errors that a script returns itself, which have no location.
 const SCRIPT_ERROR_MESSAGES: [&str; 4] = [
@@ -132,7 +133,9 @@ pub(crate) enum Failure {
     NotRedis(String),
     #[error("the server does not speak TLS on this port: use its TLS port, or a URL without TLS")]
     TlsUnsupported,
-    #[error("the server speaks TLS on this port: use a URL with TLS, `rediss://`")]
+    #[error(
+        "the server speaks TLS on this port: use `rediss://`, `rediss-cluster://` or `rediss-sentinel://`"
+    )]
     TlsRequired,
     #[error("a password was given, but the default user of this server has none")]
     UnexpectedPassword,
@@ -322,8 +325,9 @@ fn describe(error: &RedisError) -> String {
         Some("WRONGTYPE") => WRONG_TYPE.to_owned(),
         // A cluster connection also returns this code, once it has used up its retries.
         Some("MOVED") => format!(
-            "the server is part of a cluster and does not serve this key (MOVED {}): use a `redis-cluster://` URL or a \
-             cluster pool; if you already do, retry when the failover or resharding has ended",
+            "the server is part of a cluster and does not serve this key (MOVED {}): use a `redis-cluster://` or \
+             `rediss-cluster://` (TLS) URL, or a cluster pool; if you already do, retry when the failover or resharding \
+             has ended",
             error.detail().unwrap_or_default()
         ),
         // Only the detail is printed, because `Failure::from` removes the description along with the arguments. A transient
@@ -427,7 +431,8 @@ mod tests {
             let reply = format!("ERR {expected}, with args beginning with: 'secret'");
             let failure = Failure::from(server_error(&reply));
             let hint =
-                if has_hint { "; if this is a Sentinel, use `redis-sentinel://`" } else { "" };
+                "; if this is a Sentinel, use `redis-sentinel://` or `rediss-sentinel://` (TLS)";
+            let hint = if has_hint { hint } else { "" };
             assert_eq!(failure.to_string(), expected + hint);
             assert!(failure.code() == Some("ERR") && failure.is_permanent(), "{failure}");
         }

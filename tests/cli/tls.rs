@@ -15,7 +15,9 @@ async fn run_works_over_tls() {
     run(bare_command(&args)).await.assert_code(69).assert_stderr("certificate");
     let plain = fixture.url.replace("rediss", "redis");
     let args = ["--node-timeout", "10s", "--nodes", &plain, "run", "k", "--", "echo", "ran"];
-    run(bare_command(&args)).await.assert_code(69).assert_stderr("speaks TLS on this port");
+    let ended = run(bare_command(&args)).await;
+    ended.assert_code(69).assert_stderr("speaks TLS on this port");
+    ended.assert_stderr("`rediss://`, `rediss-cluster://` or `rediss-sentinel://`");
 }
 
 /// TLS errors are permanent, so even a long `--outage-patience` does not delay the failure.

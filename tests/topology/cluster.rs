@@ -514,7 +514,8 @@ async fn standalone_url_of_cluster_server_fails_with_advice_on_scheme() {
     let manager = LockManager::single(other.url()).node_timeout(secs(10)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
-    for text in ["part of a cluster", "`redis-cluster://`", "MOVED", &master.name()] {
+    let schemes = "`redis-cluster://` or `rediss-cluster://`";
+    for text in ["part of a cluster", schemes, "MOVED", &master.name()] {
         assert!(error.to_string().contains(text), "{text:?} is not in {error}");
     }
 }

@@ -28,8 +28,9 @@ use crate::{
 /// Unsupported schemes whose URLs have a well-known structure, so an error can name the host without leaking a secret.
 const FOREIGN_SCHEMES: &[&str] = &["http://", "https://", "tcp://"];
 
-const BAD_SCHEME: &str = "it must begin with redis://, as in redis://localhost:6379, or with rediss:// (TLS), \
-                       redis-cluster://, redis-sentinel:// or redis+unix:// (a socket)";
+const BAD_SCHEME: &str = "it must begin with redis://, as in redis://localhost:6379, or with redis-cluster://, \
+                       redis-sentinel:// or redis+unix:// (a socket); for TLS, use rediss://, rediss-cluster:// or \
+                       rediss-sentinel://";
 
 const QUOTES: [char; 2] = ['"', '\''];
 
@@ -43,7 +44,8 @@ const AMBIGUOUS_PASSWORD: &str = "the text after # or ? may be part of a passwor
 
 const UNEXPECTED_COMMA: &str = "it has a comma; each node needs its own URL (only clusters and Sentinels list several servers: \
                         redis-cluster://host1:7000,host2:7000 and \
-                        redis-sentinel://host1:26379,host2:26379/mymaster)";
+                        redis-sentinel://host1:26379,host2:26379/mymaster, or \
+                        rediss-cluster:// and rediss-sentinel:// for TLS)";
 
 const NOT_SINGLE_SERVER: &str =
     "use the URL of a single server here: redis://host:port, or rediss:// for TLS";
@@ -60,7 +62,7 @@ const BAD_PERCENT_ENCODING: UrlError =
     UrlError::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
 
 const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
-                                      as in redis-sentinel://host1:26379,host2:26379/mymaster";
+                                      as in redis-sentinel://host1:26379,host2:26379/mymaster (rediss-sentinel:// for TLS)";
 
 /// The deployment that a URL describes.
 #[derive(Debug)]
@@ -168,7 +170,7 @@ pub(crate) fn parse_sentinels<U: AsRef<str>>(
     match sentinels.iter().find(|sentinel| sentinel.redis_settings().db() != 0) {
         Some(sentinel) => Err(Error::config(format!(
             "the URL of Sentinel {} selects a database, but Sentinels have none; select the master's database as in \
-             redis-sentinel://host1,host2/mymaster/3",
+             redis-sentinel://host1,host2/mymaster/3 (rediss-sentinel:// for TLS)",
             name(sentinel.addr())
         ))),
         None => Ok(sentinels),

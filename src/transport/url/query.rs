@@ -341,7 +341,9 @@ impl UnsupportedParam {
     fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
-            (Self::Tls, _) => Some("use rediss:// for TLS"),
+            (Self::Tls, _) => {
+                Some("for TLS, use rediss://, rediss-cluster:// or rediss-sentinel://")
+            }
             (Self::Login, Scheme::Socket) => {
                 Some("use `user` and `pass` for the username and password")
             }

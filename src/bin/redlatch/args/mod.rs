@@ -48,12 +48,12 @@ pub(crate) struct Cli {
 pub(crate) struct Options {
     /// Redis servers to lock on: one, or several independent ones, of which a majority must agree [env: REDLATCH_NODES]
     ///
-    /// Separate URLs with commas, or repeat the option. One server: redis://[user:password@]host:port[/database], or
-    /// rediss:// with TLS. A cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels,
-    /// with the master's password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. A part
-    /// without :// belongs to the preceding URL. Command lines are visible to all users of the machine, so put
-    /// passwords in REDLATCH_NODES or a file. In usernames and passwords, write # as %23, / as %2F, ? as %3F, @ as %40,
-    /// % as %25.
+    /// Separate URLs with commas, or repeat the option. One server: redis://[user:password@]host:port[/database]. A
+    /// cluster: redis-cluster://[user:password@]host:port,host:port. A master behind Sentinels, with the master's
+    /// password: redis-sentinel://[user:password@]host:port,host:port/master-name[/database]. With TLS, the schemes are
+    /// rediss://, rediss-cluster:// and rediss-sentinel://. A part without :// belongs to the preceding URL. Command
+    /// lines are visible to all users of the machine, so put passwords in REDLATCH_NODES or a file. In usernames and
+    /// passwords, write # as %23, / as %2F, ? as %3F, @ as %40, % as %25.
     #[arg(long, global = true, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 
