@@ -203,9 +203,9 @@ impl LockManagerBuilder {
     /// Excludes a node from majorities for `max_ttl` after it has restarted. Default: off.
     ///
     /// A node that restarts without its data has lost its locks and would grant them again, so it must not count
-    /// towards a majority until they have all expired. Pass the longest TTL that any client uses on these nodes. This
-    /// manager then rejects longer TTLs with [`Error::Config`]. The Redis documentation calls this a delayed restart
-    /// ("Distributed Locks with Redis", crash recovery). The setting is not available for clusters, whose servers
+    /// towards a majority until they have all expired. Pass the longest TTL or `min_hold` that any client uses on these
+    /// nodes. This manager then rejects longer ones with [`Error::Config`]. The Redis documentation calls this a delayed
+    /// restart ("Distributed Locks with Redis", crash recovery). The setting is not available for clusters, whose servers
     /// restart one by one. Every process that locks on these nodes must set it, and it does not protect
     /// [done marks](crate::LockGuard::complete).
     ///

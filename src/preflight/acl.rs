@@ -29,7 +29,7 @@ pub(super) fn evaluate(input: &EvaluationInput, node: &str, status: &AclStatus) 
         AclStatus::Denied(message) => {
             let finding = ACL_PERMISSIONS
                 .finding(node, format!("the server denies the user access: {message}"));
-            let advice = "grant the permission in the server's error with ACL SETUSER";
+            let advice = "grant the permission in the server's error with ACL SETUSER on each server and replica";
             vec![finding.with_advice(advice.to_owned())]
         }
         AclStatus::UnknownCommand(message) => {
@@ -144,5 +144,6 @@ fn grant_advice(commands: &[&str], patterns: Option<&str>) -> String {
     } else {
         ""
     };
-    format!("{condition}grant the permissions with ACL SETUSER: {}", rules.join(" "))
+    let rules = rules.join(" ");
+    format!("{condition}grant the permissions on each server and replica with ACL SETUSER: {rules}")
 }

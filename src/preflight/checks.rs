@@ -1,7 +1,8 @@
 //! The table of preflight checks, with the code, severity, consequence and advice of each.
 //!
-//! The docs of [`Preflight`](super::Preflight) list what triggers each check. Each piece of advice must be safe to follow
-//! without the manual, on a server that also has other data.
+//! The docs of [`Preflight`](super::Preflight) list what triggers each check. Advice is one line, and must be safe to
+//! follow on a server that also has other data. If that takes a procedure, the advice names its heading in the manual, and
+//! none of its steps.
 
 use crate::preflight::{Finding, Severity};
 
@@ -10,7 +11,8 @@ macro_rules! with_moving_rule {
     ($advice:literal) => {
         concat!(
             $advice,
-            "; before you move the locks, stop all their clients for the longest TTL or minimum hold (done marks do not move)"
+            ". Before you change the list of servers, the database or the key prefix, stop all clients of the locks for \
+             the longest TTL or minimum hold; a run-once job can then run again"
         )
     };
 }
@@ -88,9 +90,8 @@ pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
-    advice: "on each server and replica, CONFIG SET appendonly yes, wait until INFO shows no AOF rewrite running, \
-             scheduled or failed, CONFIG SET appendfsync always (slows all writes), then edit the config file (editing only \
-             the file erases all data at a restart)",
+    advice: "follow \"Enabling AOF\" in redlatch's docs/operations.md: other ways, such as only editing the config file, \
+             can erase all data",
 };
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
@@ -138,13 +139,13 @@ pub(super) static ACL_PING: Check = Check {
     code: "ping-right",
     severity: Severity::Advice,
     consequence: "`ping` reports the node as failed, although locks work",
-    advice: "grant +ping with ACL SETUSER",
+    advice: "grant +ping with ACL SETUSER on each server and replica",
 };
 pub(super) static SERVER_UNCHECKED: Check = Check {
     code: "server-unchecked",
     severity: Severity::Unchecked,
     consequence: "problems of this server that make locks unsafe may go unnoticed",
-    advice: "grant +info with ACL SETUSER, or check manually",
+    advice: "grant +info with ACL SETUSER on each server and replica, or check manually",
 };
 /// Not a warning, because a manager whose slot map predates a failover can report the new master indefinitely.
 pub(super) static MASTER_UNCHECKED: Check = Check {
@@ -158,13 +159,14 @@ pub(super) static CLOCK_UNCHECKED: Check = Check {
     code: "clock-unchecked",
     severity: Severity::Unchecked,
     consequence: "a wrong clock may go unnoticed",
-    advice: "grant +time with ACL SETUSER, or compare the clocks manually",
+    advice: "grant +time with ACL SETUSER on each server and replica, or compare the clocks manually",
 };
 pub(super) static FSYNC_UNCHECKED: Check = Check {
     code: "fsync-unchecked",
     severity: Severity::Unchecked,
     consequence: "unless appendfsync is always, a power failure can make the server lose locks",
-    advice: "check manually, or grant +config|get with ACL SETUSER, which also reveals passwords such as masterauth",
+    advice: "check manually, or grant +config|get with ACL SETUSER on each server and replica, which also reveals \
+             passwords such as masterauth",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
@@ -217,7 +219,7 @@ impl Finding {
 
     pub(super) fn with_quarantine_advice(mut self) -> Self {
         self.advice.push_str(
-            "; or give all processes a restart quarantine of the longest TTL or minimum hold (does not protect done marks)",
+            ". Or set a restart quarantine in every process: see \"Restart quarantine\" in redlatch's docs/operations.md",
         );
         self
     }

@@ -176,7 +176,7 @@ fn check_replicas(node: &NodeReport, server: &ServerInfo) -> Option<Finding> {
     // Only the servers of a cluster have an `address`.
     if server.address.is_some() {
         finding.advice.push_str(
-            "; where addresses are reused, as those of pods are, give the cluster its own user, other than default",
+            ". Where addresses are reused, as those of pods are, give the cluster its own user, other than default",
         );
     }
     Some(finding)
@@ -200,7 +200,8 @@ fn check_missing_masters(node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
         }
         Some(MissingMasters::Unknown(message)) => {
             let problem = format!("CLUSTER SLOTS: {message}; a master may have been skipped");
-            let advice = "if the command was denied, grant +cluster|slots with ACL SETUSER on every server; otherwise try again";
+            let advice = "if the command was denied, grant +cluster|slots with ACL SETUSER on each server and replica; \
+                          otherwise try again";
             vec![SERVER_UNCHECKED.finding(node, problem).with_advice(advice.to_owned())]
         }
     }

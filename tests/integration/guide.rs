@@ -52,10 +52,7 @@ fn every_link_between_chapters_works_in_rustdoc() {
 /// In a quotation, `..` stands for a variable part.
 #[test]
 fn every_message_in_troubleshooting_is_in_source() {
-    let files = sources(&root().join("src"));
-    let code: String = files.iter().map(|file| without_tests(&read(file))).collect();
-    // Joins the lines of continued string literals.
-    let code = code.split("\\\n").map(str::trim_start).collect::<String>().replace("\\\"", "\"");
+    let code = code_with_joined_strings();
     let page = read(&root().join("docs/troubleshooting.md"));
     let messages = quoted_messages(&page);
     for message in &messages {
@@ -66,6 +63,20 @@ fn every_message_in_troubleshooting_is_in_source() {
         assert!(code.lines().any(is_in), "no string in the code has the message {message:?}");
     }
     assert!(messages.len() > 50, "only {} messages were found", messages.len());
+}
+
+/// A message refers to a section as `"Heading" in redlatch's docs/page.md`.
+#[test]
+fn every_heading_named_in_message_is_in_manual() {
+    let code = code_with_joined_strings();
+    let parts: Vec<_> = code.split("\" in redlatch's docs/").collect();
+    for pair in parts.windows(2) {
+        let (_, heading) = pair[0].rsplit_once('"').unwrap();
+        let (page, _) = pair[1].split_once(".md").unwrap();
+        let text = read(&root().join(format!("docs/{page}.md")));
+        assert!(text.contains(&format!("# {heading}\n")), "{page}.md has no heading {heading:?}");
+    }
+    assert!(parts.len() > 2, "only {} references were found", parts.len() - 1);
 }
 
 #[test]
@@ -132,6 +143,13 @@ fn quoted_messages(page: &str) -> Vec<&str> {
         messages.extend(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
     }
     messages
+}
+
+/// Returns the code in `src`, without tests and comments. Each string literal is on one line, with its quotes unescaped.
+fn code_with_joined_strings() -> String {
+    let files = sources(&root().join("src"));
+    let code: String = files.iter().map(|file| without_tests(&read(file))).collect();
+    code.split("\\\n").map(str::trim_start).collect::<String>().replace("\\\"", "\"")
 }
 
 /// Returns the lines of `code` before its test module, except comments.

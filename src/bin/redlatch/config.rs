@@ -68,7 +68,8 @@ impl Options {
         if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
             let message = format!(
                 "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; stop all \
-                 clients of the locks for the longest TTL or minimum hold, and write its value instead"
+                 clients of the locks for the longest TTL or minimum hold, and write its value instead; a run-once job \
+                 can then run again"
             );
             reporter.warn_about_setting(message);
         }

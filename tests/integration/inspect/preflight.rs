@@ -161,8 +161,12 @@ async fn missing_persistence_is_reported_unless_quarantined() {
     let quarantined = run_preflight(quorum(&servers).restart_quarantine(secs(60))).await;
     assert!(quarantined.findings().is_empty(), "{quarantined}");
     let single = run_preflight(LockManager::single(servers[0].url())).await;
-    assert_eq!(only_finding(&single, "persistence").severity(), Severity::Advice);
+    let found = only_finding(&single, "persistence");
+    assert_eq!(found.severity(), Severity::Advice);
     assert!(single.is_ok(), "{single}");
+    for heading in ["Enabling AOF", "Restart quarantine"] {
+        assert!(found.advice().contains(heading), "{found}");
+    }
 }
 
 #[tokio::test]
@@ -419,18 +423,6 @@ async fn advice_on_key_permissions_warns_of_wildcard_only_without_prefix() {
         assert_eq!(advice.contains("replace each *"), prefix.is_empty(), "{advice}");
         assert!(advice.ends_with(&format!(": ~{prefix}* ~{{{prefix}*}}:fence")), "{advice}");
     }
-}
-
-/// A server that first finds `appendonly yes` at its start ignores its snapshot.
-#[tokio::test]
-async fn advice_on_persistence_enables_aof_on_running_servers_first() {
-    let server = Server::start();
-    let preflight = run_preflight(LockManager::single(server.url())).await;
-    let advice = only_finding(&preflight, "persistence").advice();
-    let steps =
-        ["replica", "CONFIG SET appendonly yes", "rewrite", "config file", "erases", "quarantine"];
-    let positions = steps.map(|step| advice.find(step));
-    assert!(positions[0].is_some() && positions.is_sorted(), "{advice}");
 }
 
 #[tokio::test]

@@ -95,8 +95,9 @@ impl<'a> FindingView<'a> {
             node: None,
             problem: warning,
             consequence: "this host may not use the locks, the login or the timeout that you intended",
-            advice: "correct the setting, or remove it; if that changes the servers, the database or the key prefix, first \
-                     stop all clients of the locks for the longest TTL or minimum hold (done marks do not move)",
+            advice: "correct the setting, or remove it. Before you change the list of servers, the database or the key \
+                     prefix, stop all clients of the locks for the longest TTL or minimum hold; a run-once job can then \
+                     run again",
         }
     }
 
