@@ -81,8 +81,8 @@ async fn password_timeout_kills_command_and_its_children() {
     let mut command = with_password_command(password_command, &url, &args);
     workdir.apply_to(&mut command);
     let ended = run(command).await;
-    let cause = "provider failed - Io: the password command `echo` took longer than 3 s";
-    ended.assert_code(69).assert_stderr(cause);
+    let mentions = ended.err.matches("password command `echo` took longer than 3 s").count();
+    assert_eq!((ended.code, mentions), (69, 2), "once as a warning, once in the error: {ended:?}");
     assert!(!ended.err.contains("hunter2"), "{ended:?}");
     workdir.wait_for_exit("sleeper").await;
 }
