@@ -165,14 +165,14 @@ pub(super) static FSYNC_UNCHECKED: Check = Check {
     code: "fsync-unchecked",
     severity: Severity::Unchecked,
     consequence: "unless appendfsync is always, a power failure can make the server lose locks",
-    advice: "check manually, or grant +config|get with ACL SETUSER on each server and replica, which also reveals \
-             passwords such as masterauth",
+    advice: "check manually, or grant +config|get (which also reveals passwords such as masterauth) with ACL SETUSER \
+             on each server and replica",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",
     severity: Severity::Unchecked,
     consequence: "a missing permission goes unnoticed until a command needs it",
-    advice: "compare ACL GETUSER with the permissions that redlatch needs: see Operations in the documentation",
+    advice: "compare ACL GETUSER with \"ACL permissions\" in redlatch's docs/operations.md",
 };
 pub(super) static KEYS_UNCHECKED: Check = Check {
     code: "keys-unchecked",
