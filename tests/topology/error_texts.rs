@@ -92,6 +92,7 @@ async fn sentinel_given_as_server_names_sentinel_scheme() {
         let text = error.to_string().replace('`', "'");
         assert!(text.contains(&format!("unknown command '{command}")), "{text}");
         assert!(!text.contains("ResponseError") && !text.contains("args"), "{text}");
-        assert!(text.ends_with("'; if this is a Sentinel, use 'redis-sentinel://'"), "{text}");
+        let hint = "; if this is a Sentinel, use 'redis-sentinel://' or 'rediss-sentinel://' (TLS)";
+        assert!(text.ends_with(&format!("'{hint}")), "{text}");
     }
 }
