@@ -29,7 +29,6 @@ macro_rules! link_definitions {
             "[dashboard]: crate::guide::recipes#example-programs\n",
             "[defaults]: crate::guide::configuration#settings-of-the-manager\n",
             "[drift]: crate::guide::configuration#clock-drift\n",
-            "[enabling aof]: crate::guide::operations#enabling-aof\n",
             "[enough]: crate::guide::correctness#when-a-lock-is-enough\n",
             "[environment]: crate::guide::configuration#environment\n",
             "[errors]: crate::guide::using#errors\n",
