@@ -491,7 +491,8 @@ impl LockManager {
     /// New acquires, extends and adoptions fail with [`Error::Closed`]. Auto-renewal stops, and guards that still exist
     /// are lost with [`LossReason::Closed`](crate::LossReason::Closed), but their keys are not deleted. The call waits
     /// until these guards are released or dropped and the nodes have confirmed the releases. It returns the number of
-    /// locks left unreleased. A remaining guard can still be released afterwards.
+    /// locks left unreleased, which includes attempts that the nodes have not answered. A remaining guard can still be
+    /// released afterwards.
     ///
     /// If you have just called [`forget`](crate::LockGuard::forget) on a lock with a chosen owner token, the call also
     /// waits until the nodes have recorded that the lock is held, so that other processes can join it.
