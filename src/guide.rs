@@ -77,6 +77,7 @@ macro_rules! link_definitions {
             "[rule f]: crate::guide::proofs#fencing-rule-f\n",
             "[run]: crate::guide::using#work-under-a-lock\n",
             "[sentinel]: crate::guide::configuration#cluster-and-sentinel\n",
+            "[servers]: crate::guide::compatibility#servers\n",
             "[settings]: crate::guide::operations#settings-of-the-servers\n",
             "[several jobs]: crate::guide::cron#several-jobs\n",
             "[shared]: crate::guide::using#shared-locks\n",
