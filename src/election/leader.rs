@@ -65,7 +65,7 @@ impl Leader {
 
     /// Returns the leader's term: the fencing token of its lock, which grows from leader to leader.
     ///
-    /// The result can be too high, as that of [`LockStatus::fencing_token`] can.
+    /// Like [`LockStatus::fencing_token`], it can be too high.
     #[must_use]
     pub const fn term(&self) -> FencingToken {
         self.term
