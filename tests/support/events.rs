@@ -1,9 +1,10 @@
 //! Records `RenewalEvent`s for tests to check.
 
+use std::error::Error as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use redlatch::{LossReason, RenewalEvent};
+use redlatch::{LossReason, NodeError, RenewalEvent};
 use tokio::time::Instant;
 
 use super::wait::eventually;
@@ -12,7 +13,7 @@ use super::wait::eventually;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordedEvent {
     Renewed { key: String, valid_until: Instant },
-    Failed { key: String, nodes: Vec<String>, remaining: Duration },
+    Failed { key: String, nodes: Vec<String>, causes: Vec<String>, remaining: Duration },
     Stopped { key: String, valid_until: Instant },
     Lost { key: String, reason: LossReason },
 }
@@ -64,6 +65,10 @@ impl Events {
     }
 }
 
+fn describe_cause(error: &NodeError) -> String {
+    format!("{}: {}", error.node(), error.source().expect("a node error has a source"))
+}
+
 fn to_recorded(event: &RenewalEvent) -> RecordedEvent {
     match event {
         RenewalEvent::Renewed { key, valid_until, .. } => {
@@ -72,6 +77,7 @@ fn to_recorded(event: &RenewalEvent) -> RecordedEvent {
         RenewalEvent::Failed { key, error, remaining, .. } => RecordedEvent::Failed {
             key: key.to_string(),
             nodes: error.node_errors().iter().map(|node| node.node().to_owned()).collect(),
+            causes: error.node_errors().iter().map(describe_cause).collect(),
             remaining: *remaining,
         },
         RenewalEvent::Stopped { key, valid_until, .. } => {

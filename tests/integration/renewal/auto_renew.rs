@@ -162,7 +162,7 @@ async fn failed_event_names_unresponsive_nodes(fixture: Fixture) {
     eventually("a renewal fails", async || events.failures() > 0).await;
     fixture.servers().iter().for_each(Server::resume);
     let failed = events.all().into_iter().find_map(|event| match event {
-        RecordedEvent::Failed { key, nodes, remaining } => Some((key, nodes, remaining)),
+        RecordedEvent::Failed { key, nodes, remaining, .. } => Some((key, nodes, remaining)),
         _ => None,
     });
     let (key, nodes, remaining) = failed.unwrap();
@@ -192,18 +192,22 @@ async fn failure_reports_are_rate_limited_with_one_near_deadline(fixture: Fixtur
     with_timeout(guard.lost()).await;
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
     fixture.servers().iter().for_each(Server::resume);
-    let left = events.all().into_iter().filter_map(|event| match event {
-        RecordedEvent::Failed { remaining, .. } => Some(remaining),
+    let reports = events.all().into_iter().filter_map(|event| match event {
+        RecordedEvent::Failed { remaining, causes, .. } => Some((remaining, causes)),
         _ => None,
     });
-    let left: Vec<_> = left.collect();
+    let reports: Vec<_> = reports.collect();
     // Expect reports immediately, after 1 s, after 2 s more, and near the deadline. A reconnect can produce a different
-    // error, which is also reported.
-    assert!((2..=8).contains(&left.len()), "{left:?}");
-    let near_deadline = left.iter().filter(|left| **left <= ttl / 10);
-    assert_eq!(near_deadline.count(), 1, "{left:?}");
+    // error, which is also reported, even after the final warning.
+    assert!((2..=8).contains(&reports.len()), "{reports:?}");
+    let final_warning = reports.iter().position(|(remaining, _)| *remaining <= ttl / 10);
+    let final_warning = final_warning.unwrap_or_else(|| panic!("no final warning: {reports:?}"));
+    for (index, (_, causes)) in reports.iter().enumerate().skip(final_warning + 1) {
+        let is_new = |cause| reports[..index].iter().all(|(_, known)| !known.contains(cause));
+        assert!(causes.iter().any(is_new), "the final warning is repeated: {reports:?}");
+    }
     let logged = trace.text().matches("renewal failed").count();
-    assert_eq!(logged, left.len(), "each failure event is logged once");
+    assert_eq!(logged, reports.len(), "each failure event is logged once");
 }
 
 async fn renewal_sends_nothing_after_release(fixture: Fixture) {
