@@ -4,7 +4,8 @@
 //! 30 s. With a shorter TTL, twenty pass in seconds, and a longer outage would show nothing new. The reconnect delay
 //! reaches its maximum of one second within the first two seconds.
 
-use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::spawn;
@@ -97,7 +98,8 @@ async fn undos_for_unresponsive_minority_end_with_ttl() {
 
 #[tokio::test]
 async fn connects_to_dead_node_are_rate_limited() {
-    let (url, connections) = start_closing_listener();
+    let directory = tempfile::tempdir().unwrap();
+    let (url, connections) = start_closing_listener(&directory.path().join("socket"));
     let manager = LockManager::single(url).build().unwrap();
     let (started, mut calls) = (Instant::now(), 0);
     while started.elapsed() < OUTAGE {
@@ -105,13 +107,16 @@ async fn connects_to_dead_node_are_rate_limited() {
         calls += CALLERS;
     }
     let connects = connections.load(Ordering::SeqCst);
+    assert!(connects > 0, "the manager connects to the listener");
     assert!(connects <= max_connections(started), "{connects} connections for {calls} calls");
 }
 
 /// Starts a listener that accepts connections and closes them. Returns its URL and the number accepted.
-fn start_closing_listener() -> (String, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port is found");
-    let url = format!("redis://{}", listener.local_addr().expect("the listener is bound"));
+///
+/// It uses a Unix socket, because another test's managers may still reconnect to a TCP port that has just become free.
+fn start_closing_listener(path: &Path) -> (String, Arc<AtomicUsize>) {
+    let listener = UnixListener::bind(path).expect("the socket is created");
+    let url = format!("redis+unix://{}", path.display());
     let count = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&count);
     spawn(move || {
@@ -126,7 +131,7 @@ fn start_closing_listener() -> (String, Arc<AtomicUsize>) {
 /// Returns how many connections a manager may have opened to a dead node, with a back-off that doubles up to 1 s.
 fn max_connections(started: Instant) -> usize {
     let seconds = usize::try_from(started.elapsed().as_secs()).expect("the seconds fit in usize");
-    // One immediately, five in the first 1.5 s, and then one per second.
+    // One immediately with up to three diagnostic probes, five in the first 1.55 s, and then one per second.
     seconds + 8
 }
 
