@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::process::{Running, redlatch, run_on};
@@ -69,6 +69,22 @@ async fn list_applies_limit_and_strips_key_prefix() {
     assert_eq!(list_json(&[]).await.len(), 1_000);
     assert_eq!(list_json(&["--limit", "5000"]).await.len(), 1_200);
     assert_eq!(list_json(&["7"]).await[0]["key"], "7");
+}
+
+#[tokio::test]
+async fn json_list_warns_on_stderr_only_when_it_reaches_limit() {
+    let servers = [Server::start()];
+    for key in ["a", "b", "c"] {
+        assert!(servers[0].foreign_lock(key, &"0".repeat(32), secs(600)));
+    }
+    let warning = json!({"event": "warning", "message": "showing 2; there may be more (--limit)"});
+    let cut = run_on(&servers, &["--json", "list", "--limit", "2"]).await;
+    assert_eq!(cut.assert_code(0).json().len(), 2);
+    assert_eq!(serde_json::from_str(&cut.err).ok(), Some(warning), "{cut:?}");
+    // With `-q`, there is no list to warn about.
+    run_on(&servers, &["--json", "-q", "list", "--limit", "2"]).await.assert_silent();
+    let all = run_on(&servers, &["--json", "list", "--limit", "4"]).await;
+    assert_eq!(all.assert_code(0).assert_no_stderr().json().len(), 3);
 }
 
 #[tokio::test]

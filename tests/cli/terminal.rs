@@ -288,6 +288,22 @@ async fn list_watch_refreshes_table_until_ctrl_c() {
 }
 
 #[tokio::test]
+async fn list_watch_heading_names_limit_only_while_it_is_reached() {
+    let server = Server::start();
+    for key in ["a", "b", "c"] {
+        assert!(server.foreign_lock(key, &"0".repeat(32), secs(600)));
+    }
+    let mut session = Session::start(&server, "redlatch list --watch --limit 2");
+    session.wait_for_output("; there may be more (--limit)").await;
+    server.command(&["DEL", "b", "c"]);
+    session.wait_for_output("1 held at ").await;
+    session.type_keys("\x03").await;
+    let seen = session.rest().await;
+    let (_, last_table) = seen.rsplit_once("1 held at ").unwrap();
+    assert!(!last_table.contains("--limit"), "{last_table:?}");
+}
+
+#[tokio::test]
 async fn break_prompts_for_confirmation() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));

@@ -20,6 +20,7 @@ use crate::{
     exit::{self, Failure},
     output::{
         self,
+        event::Event,
         format::{Size, Timestamp, printable, render_table, shell_quote},
         holder::{self, HolderInfo},
         print,
@@ -29,6 +30,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LIMIT_REACHED: &str = "there may be more (--limit)";
 /// Switches to the alternate screen, hides the cursor and disables line wrapping.
 const ENTER_ALT_SCREEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &[u8] = b"\x1b[?7h\x1b[?25h\x1b[?1049l";
@@ -45,23 +47,22 @@ pub(super) async fn list(
     limit: usize,
     manager: &LockManager,
     options: &Options,
+    reporter: &Reporter,
 ) -> Result<u8, Failure> {
     let locks = held_locks(pattern, limit, manager).await.map_err(Failure::List)?;
     let width = locks.iter().map(|lock| printable(&lock.key).chars().count()).max();
     for lock in &locks {
         output::print_report(&Line { lock, width: width.unwrap_or_default() }, options);
     }
-    if !options.json {
-        match locks.len() {
-            0 => output::print_report(&no_locks_message(pattern), options),
-            count if count == limit => {
-                output::print_report(
-                    &format!("showing {limit}; there may be more (--limit)"),
-                    options,
-                );
-            }
-            _ => {}
+    if locks.len() == limit && !options.quiet {
+        let message = format!("showing {limit}; {LIMIT_REACHED}");
+        if options.json {
+            reporter.emit(&Event::Warning { message });
+        } else {
+            output::print_report(&message, options);
         }
+    } else if locks.is_empty() && !options.json {
+        output::print_report(&no_locks_message(pattern), options);
     }
     Ok(0)
 }
@@ -146,7 +147,7 @@ pub(super) async fn watch(
         Ok(signals) => signals,
         Err(error) => return Ok(reporter.os_error(&error)),
     };
-    let mut table = Table::new(pattern);
+    let mut table = Table::new(pattern, limit);
     let mut next_poll = Instant::now();
     let screen = AltScreen::enter();
     loop {
@@ -180,6 +181,7 @@ pub(super) async fn watch(
 #[derive(Debug)]
 struct Table<'a> {
     pattern: &'a str,
+    limit: usize,
     locks: Vec<HeldLock>,
     /// For each key that was seen to be renewed, its remaining time in milliseconds at the last such renewal.
     remaining_ms_at_renewal: HashMap<String, u64>,
@@ -189,9 +191,10 @@ struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    fn new(pattern: &'a str) -> Self {
+    fn new(pattern: &'a str, limit: usize) -> Self {
         Self {
             pattern,
+            limit,
             locks: Vec::new(),
             remaining_ms_at_renewal: HashMap::new(),
             updated_at: None,
@@ -244,6 +247,9 @@ impl<'a> Table<'a> {
         let heading = match (&self.last_error, self.updated_at) {
             (Some(last_error), _) => format!("cannot list locks: {last_error}"),
             (None, Some(_)) if self.locks.is_empty() => no_locks_message(self.pattern),
+            (None, Some(updated_at)) if self.locks.len() == self.limit => {
+                format!("{} held at {updated_at}; {LIMIT_REACHED}", self.limit)
+            }
             (None, Some(updated_at)) => format!("{} held at {updated_at}", self.locks.len()),
             (None, None) => String::new(),
         };

@@ -93,7 +93,7 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
             output::until_stdout_closed(leader::watch(&name, manager, &options, reporter)).await
         }
         Task::List { pattern, limit, watch: false } => {
-            list::list(&pattern, limit.get(), manager, &options).await
+            list::list(&pattern, limit.get(), manager, &options, reporter).await
         }
         Task::List { pattern, limit, watch: true } => {
             list::watch(&pattern, limit.get(), manager, &options, reporter).await

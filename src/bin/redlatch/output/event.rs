@@ -99,7 +99,8 @@ pub(crate) enum Event {
     NotDone { key: String, signal: i32 },
     /// The lock was lost before the command ended.
     Unprotected { key: String },
-    /// A setting is probably wrong, a wait may deadlock, the watchdog could not be started, or `leader --watch` cannot query.
+    /// A setting is probably wrong, a wait may deadlock, the watchdog could not be started, `list` reached its limit, or
+    /// `leader --watch` cannot query.
     Warning { message: String },
     /// The library logged an event about one node, such as that it is unreachable.
     Node { node: String, message: String },
