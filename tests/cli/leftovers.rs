@@ -12,7 +12,8 @@ use crate::workdir::WorkDir;
 /// With these options, the lock is renewed every 1.5 seconds, and redlatch waits for leftovers for 10 seconds.
 const RUN_ONCE: &[&str] = &["run", "--once", "1h", "--ttl", "30s", "--grace", "27s"];
 const WAITING: &str = "waiting for processes that the command left running";
-const ENDING: &str = "ending processes that the command left running; their work may be incomplete";
+pub(crate) const ENDING: &str =
+    "ending processes that the command left running; their work may be incomplete";
 
 #[tokio::test]
 async fn process_substitution_finishes_under_renewed_lock_despite_hup() {

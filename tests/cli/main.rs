@@ -24,6 +24,8 @@ mod sentinel_fixture;
 mod support;
 
 mod break_lock;
+#[cfg(target_os = "linux")]
+mod cleanup;
 mod contention;
 mod conventions;
 mod cron;
