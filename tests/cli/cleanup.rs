@@ -8,11 +8,11 @@ use rustix::process::Signal;
 use crate::descendants::{alive, start};
 use crate::leftovers::ENDING;
 use crate::process::Running;
-use crate::support::{Server, eventually};
+use crate::support::{Server, eventually, millis};
 use crate::workdir::WorkDir;
 
-/// With these options, the lock is renewed every 1.5 seconds, and the wait lasts at most 10 seconds.
-const RUN_RENEWING_OFTEN: &[&str] = &["run", "--ttl", "30s", "--grace", "27s"];
+/// With these options, the lock is renewed every 3 seconds, and the wait lasts at most 10 seconds.
+const RUN_RENEWING_OFTEN: &[&str] = &["run", "--ttl", "30s", "--grace", "24s"];
 const SLOW_EXIT: &str = "sleep 0.3; echo > cleaned; exit";
 
 /// Shell code for a process that survives one TERM, and runs `on_second_term` at the next one.
@@ -137,6 +137,8 @@ async fn expiring_lock_ends_wait_and_kill_precedes_expiry() {
     let (_running, workdir) = start_wait(&servers, &task, "sleep 0.3; echo > handled").await;
     // Without scripts, the lock can be neither renewed nor released.
     servers[0].command(&["ACL", "SETUSER", "default", "-@scripting"]);
-    eventually("the lock expires", async || servers[0].get("k").is_none()).await;
-    assert_eq!((alive(&workdir, "job"), workdir.contains("handled")), (0, true));
+    workdir.wait_for_exit("job").await;
+    let remaining = servers[0].pttl("k");
+    assert!(remaining > Some(millis(500)), "{remaining:?}");
+    assert!(workdir.contains("handled"));
 }
