@@ -1,10 +1,22 @@
+//! Tests with a mock in place of the system's resolver. Each test has its own host name, because lookups are shared.
+
+mod address_changes;
+// Other systems may have only one loopback address.
+#[cfg(target_os = "linux")]
+mod two_servers;
+
 use std::{
+    net::Ipv4Addr,
     pin::pin,
     sync::{Arc, mpsc},
 };
 
 use futures_util::FutureExt;
-use tokio::{net::TcpListener, time::timeout};
+use tokio::{
+    net::TcpListener,
+    task::spawn_blocking,
+    time::{advance, timeout},
+};
 
 use super::*;
 use crate::{LockManager, transport::Connector};
@@ -12,20 +24,61 @@ use crate::{LockManager, transport::Connector};
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const NODE_TIMEOUT: Duration = Duration::from_millis(200);
 
-type Gate = Arc<Mutex<mpsc::Receiver<()>>>;
-static GATES: Mutex<BTreeMap<&str, Gate>> = Mutex::new(BTreeMap::new());
+const OLD: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const NEW: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
+
+static HOSTS: Mutex<BTreeMap<&str, MockHost>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, Default)]
+struct MockHost {
+    addresses: Vec<IpAddr>,
+    /// The duration that a lookup reports, so that the machine's load cannot make it slow.
+    lookup_time: Duration,
+    lookup_count: usize,
+    gate: Option<Arc<Mutex<mpsc::Receiver<()>>>>,
+}
+
+fn with_host<T>(host: &'static str, access: impl FnOnce(&mut MockHost) -> T) -> T {
+    access(lock(&HOSTS).entry(host).or_default())
+}
+
+fn set_addresses(host: &'static str, addresses: &[IpAddr]) {
+    with_host(host, |host| host.addresses = addresses.to_vec());
+}
 
 /// Makes each lookup of `host` wait for a message, or until the sender is dropped, and then yield 127.0.0.1.
 fn delay_lookups(host: &'static str) -> mpsc::Sender<()> {
     let (sender, receiver) = mpsc::channel();
-    lock(&GATES).insert(host, Arc::new(Mutex::new(receiver)));
+    set_addresses(host, &[OLD]);
+    with_host(host, |host| host.gate = Some(Arc::new(Mutex::new(receiver))));
     sender
 }
 
-pub(super) fn mock_lookup(host: &str) -> &str {
-    let Some(gate) = lock(&GATES).get(host).cloned() else { return host };
-    let _opened = lock(&gate).recv();
-    "127.0.0.1"
+/// Returns the addresses that a mocked host had when the lookup began. The result does not expire during a test.
+pub(super) fn mock_lookup(host: &str) -> Option<Result<Resolved, String>> {
+    let host = lock(&HOSTS).get_mut(host).map(|host| {
+        host.lookup_count += 1;
+        host.clone()
+    })?;
+    if let Some(gate) = host.gate {
+        let _opened = lock(&gate).recv();
+    }
+    if host.addresses.is_empty() {
+        return Some(Err("no such host".into()));
+    }
+    let addresses = host.addresses.iter().map(|&address| (address, 0).into()).collect();
+    let reusable_until = clock::now() + Duration::from_secs(3600);
+    Some(Ok(Resolved { reusable_until, ..Resolved::new(addresses, host.lookup_time) }))
+}
+
+/// Awaits `future` for at most [`MAX_WAIT`] of real time. Meanwhile, a paused clock moves only by [`advance`], because
+/// tokio does not auto-advance it while a blocking task runs.
+async fn without_auto_advance<T>(future: impl Future<Output = T>) -> T {
+    let (_running, ended) = mpsc::channel::<()>();
+    tokio::select! {
+        output = future => output,
+        _ = spawn_blocking(move || ended.recv_timeout(MAX_WAIT)) => panic!("the test hangs"),
+    }
 }
 
 /// After the request has failed, nothing starts another connect, so the first one must still be waiting.
