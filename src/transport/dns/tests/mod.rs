@@ -143,6 +143,17 @@ async fn hung_lookup_fails_transiently_after_lookup_timeout() {
     assert_eq!(started_at.elapsed().as_secs(), LOOKUP_TIMEOUT.as_secs());
 }
 
+#[tokio::test(start_paused = true)]
+async fn timeout_names_only_lookup_that_has_run_for_half_of_it() {
+    let _gate = delay_lookups("recent.test");
+    let connector = Connector::from_url("redis://recent.test").unwrap();
+    assert!(resolve("recent.test", 0).now_or_never().is_none());
+    advance(NODE_TIMEOUT / 4).await;
+    assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::TimedOut(_)));
+    advance(NODE_TIMEOUT / 4).await;
+    assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::SlowLookup(..)));
+}
+
 #[test]
 fn reuse_time_grows_with_lookup_time_up_to_limit() {
     let seconds = [0, 5, 60].map(|time| reuse_time(Duration::from_secs(time)).as_secs());
