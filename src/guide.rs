@@ -10,6 +10,7 @@ macro_rules! link_definitions {
         concat!(
             // Images are inlined, because rustdoc does not copy the files next to the Markdown.
             include_str!("../docs/images/inline.md"),
+            "[addresses]: crate::guide::configuration#names-and-addresses\n",
             "[blocking]: crate::guide::using#programs-that-block\n",
             "[blocking work]: crate::guide::using#blocking-work\n",
             "[breaking]: crate::guide::operations#breaking-a-lock\n",
