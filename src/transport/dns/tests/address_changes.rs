@@ -11,10 +11,10 @@ fn lookup_count(host: &'static str) -> usize {
 
 /// Simulates connects to the first address of `host`, each of which takes `duration` and then awaits `finish`. Returns
 /// the address of the connection that is kept.
-async fn connect(
+async fn connect<F: Future<Output = RedisResult<()>> + Send>(
     host: &str,
     duration: Duration,
-    finish: impl AsyncFn(IpAddr) -> RedisResult<()>,
+    finish: impl Fn(IpAddr) -> F + Send + Sync,
 ) -> RedisResult<IpAddr> {
     let open = || async {
         let address = resolve(host, 0).await?[0].ip();
@@ -155,6 +155,6 @@ async fn fast_lookup_that_began_during_connect_does_not_confirm_address() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_lookup_that_began_during_connect_is_not_repeated() {
-    connect_beside_outdated_lookup("joined-slow.test", FAST_LOOKUP).await;
+    assert_eq!(connect_beside_outdated_lookup("joined-slow.test", FAST_LOOKUP).await, OLD);
     assert_eq!(lookup_count("joined-slow.test"), 2);
 }

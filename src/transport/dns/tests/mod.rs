@@ -26,6 +26,8 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(200);
 
 const OLD: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const NEW: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
+/// A lookup of this host takes real time, and its result is not mocked.
+const DELAYED_HOST: &str = "127.0.0.78";
 
 static HOSTS: Mutex<BTreeMap<&str, MockHost>> = Mutex::new(BTreeMap::new());
 
@@ -56,6 +58,9 @@ fn delay_lookups(host: &'static str) -> mpsc::Sender<()> {
 
 /// Returns the addresses that a mocked host had when the lookup began. The result does not expire during a test.
 pub(super) fn mock_lookup(host: &str) -> Option<Result<Resolved, String>> {
+    if host == DELAYED_HOST {
+        thread::sleep(FAST_LOOKUP);
+    }
     let host = lock(&HOSTS).get_mut(host).map(|host| {
         host.lookup_count += 1;
         host.clone()
@@ -152,6 +157,11 @@ async fn timeout_names_only_lookup_that_has_run_for_half_of_it() {
     assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::TimedOut(_)));
     advance(NODE_TIMEOUT / 4).await;
     assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::SlowLookup(..)));
+}
+
+#[test]
+fn delayed_lookup_is_measured_as_slow() {
+    assert!(!resolve_blocking(DELAYED_HOST).unwrap().was_fast);
 }
 
 #[test]
