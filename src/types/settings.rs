@@ -54,7 +54,7 @@ impl Settings {
         check_prefix(&self.key_prefix)?;
         self.clock_drift.check()?;
         if let Some(max_ttl) = self.restart_quarantine {
-            check_ttl(max_ttl, self.clock_drift)?;
+            check_ttl("restart quarantine", max_ttl, self.clock_drift)?;
         }
         self.check_ttl(self.ttl)?;
         check_retention(self.fencing_retention)?;
@@ -75,7 +75,7 @@ impl Settings {
 
     /// Rejects a TTL that is out of range or exceeds the restart quarantine.
     pub(crate) fn check_ttl(&self, ttl: Duration) -> Result<()> {
-        check_ttl(ttl, self.clock_drift)?;
+        check_ttl("TTL", ttl, self.clock_drift)?;
         match self.restart_quarantine {
             Some(max_ttl) if ttl > max_ttl => Err(Error::config(format!(
                 "the TTL of {ttl:?} exceeds the restart quarantine of {max_ttl:?}"

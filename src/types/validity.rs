@@ -81,14 +81,15 @@ impl Default for ClockDrift {
     }
 }
 
-/// Rejects a TTL that is below 1 ms, is above 24 h, or does not exceed the drift allowance.
-pub(super) fn check_ttl(ttl: Duration, drift: ClockDrift) -> Result<()> {
+/// Rejects a TTL that is below 1 ms, is above 24 h, or does not exceed the drift allowance. `name` is the setting's
+/// name in the error.
+pub(super) fn check_ttl(name: &str, ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
-        return Err(Error::config(format!("the TTL must be from 1 ms to 24 h, not {ttl:?}")));
+        return Err(Error::config(format!("the {name} must be from 1 ms to 24 h, not {ttl:?}")));
     }
     if drift.usable_ttl(ttl).is_zero() {
         return Err(Error::config(format!(
-            "the clock drift allowance of {:?} leaves nothing of the TTL of {ttl:?}",
+            "the clock drift allowance of {:?} leaves nothing of the {name} of {ttl:?}",
             drift.allowance(ttl)
         )));
     }
@@ -145,19 +146,22 @@ mod tests {
     fn out_of_range_ttl_is_rejected() {
         let drift = ClockDrift::new(0.0, Duration::ZERO);
         for refused in [Duration::ZERO, Duration::from_micros(999), ms(86_400_001), Duration::MAX] {
-            assert!(check_ttl(refused, drift).is_err(), "{refused:?}");
+            assert!(check_ttl("TTL", refused, drift).is_err(), "{refused:?}");
         }
         for accepted in [ms(1), Duration::from_micros(1_500), ms(86_400_000)] {
-            assert!(check_ttl(accepted, drift).is_ok(), "{accepted:?}");
+            assert!(check_ttl("TTL", accepted, drift).is_ok(), "{accepted:?}");
         }
     }
 
     #[test]
     fn ttl_within_drift_allowance_is_rejected() {
-        assert!(check_ttl(ms(2), ClockDrift::default()).is_err());
-        assert!(check_ttl(ms(3), ClockDrift::default()).is_ok());
+        assert!(check_ttl("TTL", ms(2), ClockDrift::default()).is_err());
+        assert!(check_ttl("TTL", ms(3), ClockDrift::default()).is_ok());
         let drift_3ms = ClockDrift::new(0.0, ms(3));
-        assert!(check_ttl(ms(3), drift_3ms).is_err() && check_ttl(ms(4), drift_3ms).is_ok());
+        assert!(
+            check_ttl("TTL", ms(3), drift_3ms).is_err()
+                && check_ttl("TTL", ms(4), drift_3ms).is_ok()
+        );
     }
 
     #[test]

@@ -43,3 +43,17 @@ async fn min_hold_above_quarantine_is_rejected_with_its_name() {
     let args = with_quarantine(&url, &["30s", "run", "-n", "--min-hold", "60s", "k", "true"]);
     run(bare_command(&args)).await.assert_code(64).assert_stderr("restart quarantine of 30s");
 }
+
+#[tokio::test]
+async fn invalid_quarantine_is_rejected_with_its_name() {
+    let server = Server::start();
+    for (value, message) in [
+        ("0", "the restart quarantine must be from 1 ms to 24 h"),
+        ("48h", "the restart quarantine must be from 1 ms to 24 h"),
+        ("1ms", "leaves nothing of the restart quarantine"),
+    ] {
+        let mut command = bare_command(&["--nodes", &server.url(), "run", "k", "true"]);
+        command.env("REDLATCH_RESTART_QUARANTINE", value);
+        run(command).await.assert_code(64).assert_stderr(message);
+    }
+}
