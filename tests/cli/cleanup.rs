@@ -80,6 +80,35 @@ async fn process_that_starts_after_term_or_ignores_it_or_stops_causes_no_wait() 
     }
 }
 
+/// Ends a script with `signal`, which its worker survives. The worker must then get TERM in time to handle it.
+async fn assert_signal_causes_no_wait(task: &[&str], signal: Signal) {
+    let servers = [Server::start()];
+    let script = format!(
+        "trap 'exit 3' TERM INT HUP
+         (trap '' INT HUP; trap '{SLOW_EXIT}' TERM; echo > job; while :; do sleep 0.02; done) & wait"
+    );
+    let (running, workdir) = start(&servers, "", task, &script).await;
+    running.signal(signal);
+    running.finish().await.assert_code(3).assert_stderr(ENDING);
+    assert!(workdir.contains("cleaned"));
+    assert_eq!(servers[0].get("k"), None);
+}
+
+#[tokio::test]
+async fn forwarded_int_causes_no_wait() {
+    assert_signal_causes_no_wait(&["run"], Signal::INT).await;
+}
+
+#[tokio::test]
+async fn forwarded_hup_causes_no_wait() {
+    assert_signal_causes_no_wait(&["run"], Signal::HUP).await;
+}
+
+#[tokio::test]
+async fn forwarded_term_to_command_alone_causes_no_wait() {
+    assert_signal_causes_no_wait(&["run", "--forward-to", "command"], Signal::TERM).await;
+}
+
 #[tokio::test]
 async fn another_term_or_int_ends_wait_but_hup_does_not() {
     let servers = [Server::start()];
