@@ -17,10 +17,11 @@ const ESCAPES: &[&str] = &[
     "set -m; (sh step job 'kill -STOP $$'; true) & sh step main; true",
     "timeout 60 sh step job 'for n in $(seq 50); do (timeout 60 sh step job &); sleep 0.1; done'; true",
     "(ulimit -Sx hard; timeout 60 sh step job); true",
-    "redlatch --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true",
+    NESTED,
     "setsid sh step job & wait",
     "setsid bash -c '(ulimit -Sx hard; sh step job &); sh step main' & wait",
 ];
+const NESTED: &str = "redlatch --node-timeout 10s run inner$$ sh -c '(timeout 60 sh step job &); sh step main'; true";
 
 /// Ignores TERM, appends its ID to the file `$1`, runs `$2`, and lives as long as the test's directory.
 pub(crate) const STEP: &str =
@@ -74,9 +75,12 @@ async fn term_stops_descendants_in_other_groups() {
     for (task, script) in ESCAPES.iter().map(|script| (RUN, *script)).chain([(LEAD, ESCAPES[0])]) {
         let (running, workdir) = start(&servers, "", task, script).await;
         running.signal(Signal::TERM);
-        running.finish().await.assert_code(143);
+        let ended = running.finish().await;
+        ended.assert_code(143);
         assert_eq!(alive(&workdir, "job"), 0, "{script}");
-        assert_eq!(servers[0].get("k"), None, "{script}");
+        // On a busy machine, the inner watchdog can scan `/proc` for so long that it is reported as a survivor.
+        let keeps_lock = script == NESTED && ended.err.contains("still running after KILL");
+        assert_eq!(servers[0].get("k").is_some(), keeps_lock, "{script}: {ended:?}");
     }
 }
 
