@@ -86,6 +86,7 @@ macro_rules! link_definitions {
             "[signals]: crate::guide::cli#signals\n",
             "[sql]: crate::guide::correctness#sql\n",
             "[stopped]: crate::guide::cli#which-processes-are-stopped\n",
+            "[stopping]: crate::guide::cli#stopping-a-job\n",
             "[stored format]: crate::guide::stored_format\n",
             "[terminals]: crate::guide::troubleshooting#prompts-and-terminals\n",
             "[testing]: crate::guide::testing\n",
