@@ -141,9 +141,10 @@ pub(crate) struct JobArgs {
 
     /// Which processes get the signals that redlatch forwards
     ///
-    /// Choose `command` for a service that shuts down or reloads its own workers, and for a job behind a program that
+    /// Choose `command` for a service that shuts down or reloads its own workers. It can also help behind a program that
     /// forwards TERM itself, such as `uv run`, `npm run`, `make`, `sudo`, `su` or `runuser`. The lock is renewed until the
-    /// command has exited, and the processes that are left are terminated then. A lost lock always terminates all.
+    /// command has exited, and the processes that are left are terminated then. A lost lock always terminates all, and so
+    /// does `run --max-hold`.
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = ForwardTo::Job)]
     pub(crate) forward_to: ForwardTo,
 
