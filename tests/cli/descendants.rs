@@ -81,6 +81,8 @@ async fn term_stops_descendants_in_other_groups() {
         // On a busy machine, the inner watchdog can scan `/proc` for so long that it is reported as a survivor.
         let keeps_lock = script == NESTED && ended.err.contains("still running after KILL");
         assert_eq!(servers[0].get("k").is_some(), keeps_lock, "{script}: {ended:?}");
+        // A kept lock would block the next script.
+        servers[0].del("k");
     }
 }
 
