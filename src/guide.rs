@@ -28,6 +28,7 @@ macro_rules! link_definitions {
             "[correctness]: crate::guide::correctness\n",
             "[cron]: crate::guide::cron\n",
             "[dashboard]: crate::guide::recipes#example-programs\n",
+            "[default user]: crate::guide::operations#aof-and-the-default-user\n",
             "[defaults]: crate::guide::configuration#settings-of-the-manager\n",
             "[drift]: crate::guide::configuration#clock-drift\n",
             "[enough]: crate::guide::correctness#when-a-lock-is-enough\n",

@@ -464,9 +464,9 @@ impl LockManager {
     /// Checks the nodes for anything that would make locks unsafe: two nodes that are one server, nodes that can lose
     /// data, evict keys or fail over, and missing ACL permissions. [`Preflight`] lists the checks.
     ///
-    /// It queries all nodes at once, each in two round trips of up to the node timeout, or three for a cluster. It does
-    /// not read, write or delete any key. If the user may not run `INFO`, `TIME` or `CONFIG GET`, the result lists what was
-    /// not checked, and each refusal leaves an entry in the server's `ACL LOG`.
+    /// It queries all nodes at once, each in two round trips of up to the node timeout, or three for a cluster or with
+    /// the check `aof-replay`. It does not read, write or delete any key. If the user may not run `INFO`, `TIME`, `CONFIG GET`
+    /// or `ACL DRYRUN`, the result lists what was not checked, and each refusal leaves an entry in the server's `ACL LOG`.
     ///
     /// # Cancel safety
     ///

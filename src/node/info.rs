@@ -5,7 +5,10 @@ use std::collections::HashMap;
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::missing_masters::{self, MissingMasters};
+use super::{
+    aof_replay::{self, ReplayRisk},
+    missing_masters::{self, MissingMasters},
+};
 use crate::{
     connection::{ManagedConnection, quarantine::parse_run_id},
     error::NodeError,
@@ -74,6 +77,8 @@ impl InfoRequest<'_> {
             server.has_all_slots =
                 nodes.and_then(decode).ok().map(|nodes: String| has_all_slots(&nodes));
         }
+        node_info.replay_risk =
+            aof_replay::fetch(connection, &node_info.servers, self.sample_key).await;
         Ok(node_info)
     }
 
@@ -209,6 +214,7 @@ impl InfoRequest<'_> {
             acl,
             turn_key_error: None,
             missing_masters: None,
+            replay_risk: None,
         }
     }
 }
@@ -284,7 +290,7 @@ fn parse_write_error(write_reply: &str) -> Option<String> {
     WRITE_ERROR_CODES.contains(&code).then(|| message.to_owned())
 }
 
-fn decode<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
+pub(super) fn decode<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {
     from_redis_value(reply).map_err(|error| Failure::Redis(error.into()))
 }
 
@@ -321,6 +327,8 @@ pub(crate) struct NodeInfo {
     pub(crate) turn_key_error: Option<TurnKeyError>,
     /// The masters of a cluster that are not in `servers`.
     pub(crate) missing_masters: Option<MissingMasters>,
+    /// Why the node may not restore the locks from its append-only file.
+    pub(crate) replay_risk: Option<ReplayRisk>,
 }
 
 impl NodeInfo {
@@ -437,6 +445,16 @@ impl ServerInfo {
     }
 }
 
+/// A server's major, minor and patch version.
+pub(crate) type Version = [u32; 3];
+
+/// Parses a version from `INFO`. A minor or patch version that is missing or not a number counts as 0.
+pub(crate) fn parse_version(version: &str) -> Option<Version> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    let mut next = || numbers.next().flatten();
+    Some([next()?, next().unwrap_or(0), next().unwrap_or(0)])
+}
+
 /// Whether the server that returned this `CLUSTER NODES` output owns every hash slot and is not migrating any.
 fn has_all_slots(nodes: &str) -> bool {
     let fields = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
@@ -482,7 +500,19 @@ impl MissingPermissions {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn version_is_parsed_despite_unreadable_patch([major, minor, patch] in any::<Version>(), text in "[^0-9]*") {
+            let parse = |patch: &str| parse_version(&format!("{major}.{minor}.{patch}"));
+            prop_assert_eq!(parse(&patch.to_string()), Some([major, minor, patch]));
+            prop_assert_eq!(parse(&text), Some([major, minor, 0]));
+            prop_assert_eq!(parse_version(&text), None);
+        }
+    }
 
     #[test]
     fn server_info_parses_fields() {

@@ -3,6 +3,7 @@
 //!
 //! [`Node`] only describes where to connect. Each manager creates its own [`client::NodeClient`] from it.
 
+pub(crate) mod aof_replay;
 mod auth;
 #[cfg(feature = "tls-rustls")]
 pub(crate) mod certificates;

@@ -93,6 +93,14 @@ pub(super) static PERSISTENCE: Check = Check {
     advice: "follow \"Enabling AOF\" in redlatch's docs/operations.md: other ways, such as only editing the config file, \
              can erase all data",
 };
+pub(super) static AOF_REPLAY: Check = Check {
+    code: "aof-replay",
+    severity: Severity::Warning,
+    consequence: "even a clean restart can lose locks, fencing counters, done marks and other data, and a second owner \
+                  can get a lock",
+    advice: "before the next restart, follow \"AOF and the default user\" in redlatch's docs/operations.md: other ways \
+             can open the server or change its data",
+};
 pub(super) static REPLICAS: Check = Check {
     code: "replicas",
     severity: Severity::Warning,
@@ -167,6 +175,12 @@ pub(super) static FSYNC_UNCHECKED: Check = Check {
     consequence: "unless appendfsync is always, a power failure can make the server lose locks",
     advice: "check manually, or grant +config|get (which also reveals passwords such as masterauth) with ACL SETUSER \
              on each server and replica",
+};
+pub(super) static AOF_REPLAY_UNCHECKED: Check = Check {
+    code: "aof-replay-unchecked",
+    severity: Severity::Unchecked,
+    consequence: "if the user default is off or restricted, a restart of this version can lose locks and other data",
+    advice: "check manually: see \"AOF and the default user\" in redlatch's docs/operations.md",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",

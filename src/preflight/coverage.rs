@@ -2,6 +2,7 @@
 
 use super::{EvaluationInput, NodeReport};
 use crate::node::{
+    aof_replay::{self, ReplayRisk},
     info::{AclStatus, NodeInfo, ServerInfo},
     missing_masters::MissingMasters,
 };
@@ -60,6 +61,14 @@ fn checked_subjects(input: &EvaluationInput, info: &NodeInfo) -> [bool; SUBJECTS
     let all = |has_field: fn(&ServerInfo) -> bool| info.servers.iter().all(has_field);
     let is_fsync_unknown = matches!(info.appendfsync, Some(Err(_)))
         && !all(|server| server.is_aof_enabled == Some(false));
+    let is_aof_checked =
+        input.has_quarantine || all(|server| server.is_aof_enabled.is_some()) && !is_fsync_unknown;
+    let is_replay_checked = match info.replay_risk {
+        None => all(|server| aof_replay::is_affected(server).is_some()),
+        Some(ReplayRisk::Denied(_)) => true,
+        Some(ReplayRisk::KeyDenied(_)) => !input.key_prefix.is_empty(),
+        Some(ReplayRisk::QueryFailed(_) | ReplayRisk::Cluster) => false,
+    };
     // One script attempts a write to the sample lock, and checks the permissions.
     let (is_write_tested, is_acl_checked) = match &info.acl {
         AclStatus::Missing(missing) => {
@@ -81,7 +90,7 @@ fn checked_subjects(input: &EvaluationInput, info: &NodeInfo) -> [bool; SUBJECTS
         is_write_tested || all(|server| server.write_error.is_some()),
         all(|server| server.replica_count.is_some()),
         all(|server| server.maxmemory.is_some() && server.maxmemory_policy.is_some()),
-        input.has_quarantine || all(|server| server.is_aof_enabled.is_some()) && !is_fsync_unknown,
+        is_aof_checked && is_replay_checked,
         all(|server| server.clock.is_some()),
         is_acl_checked,
     ]

@@ -8,15 +8,16 @@ use std::cmp::Reverse;
 use super::{
     EvaluationInput, Finding, NodeReport, Severity, acl,
     checks::{
-        CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC, FSYNC_UNCHECKED, MASTER_UNCHECKED,
-        NO_ANSWER, NOT_MASTER, OLD_VERSION, PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED,
-        TURN_SLOT, UNTESTED_VERSION, WRITES_REFUSED,
+        AOF_REPLAY, AOF_REPLAY_UNCHECKED, CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC,
+        FSYNC_UNCHECKED, MASTER_UNCHECKED, NO_ANSWER, NOT_MASTER, OLD_VERSION, PERSISTENCE,
+        REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT, UNTESTED_VERSION, WRITES_REFUSED,
     },
     with_location,
 };
 use crate::{
     node::{
-        info::{ClockOffset, NodeInfo, ServerInfo},
+        aof_replay::{self, ReplayRisk},
+        info::{ClockOffset, NodeInfo, ServerInfo, parse_version},
         missing_masters::MissingMasters,
     },
     protocol::error::TurnKeyError,
@@ -60,6 +61,7 @@ fn check_node(input: &EvaluationInput, node: &NodeReport) -> Vec<Finding> {
                 servers.flat_map(|server| check_server(input, node, server)).collect();
             findings.extend(check_missing_masters(node, info));
             findings.extend(check_fsync(node, info));
+            findings.extend(check_aof_replay(input, node, info));
             findings.extend(unchecked_findings(input, node, info));
             findings.extend(acl::evaluate(input, &node.name, &info.acl));
             findings.extend(check_turn_key(input, node, info));
@@ -118,9 +120,7 @@ fn check_writes(server: &ServerInfo) -> Option<String> {
 fn check_version(server: &ServerInfo) -> Option<Finding> {
     // Every Valkey is recent enough (it began at 7.2). Its `redis_version` is only there for compatibility.
     let version = server.redis_version.as_deref().filter(|_| server.valkey_version.is_none())?;
-    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-    let major = numbers.next()?;
-    let minor = numbers.next().unwrap_or(0);
+    let [major, minor, _] = parse_version(version)?;
     let check = if (major, minor) < MIN_VERSION { &OLD_VERSION } else { &UNTESTED_VERSION };
     ((major, minor) < MIN_TESTED_VERSION)
         .then(|| check.finding(None, format!("it is Redis {version}")))
@@ -224,6 +224,39 @@ fn check_fsync(node: &NodeReport, info: &NodeInfo) -> Option<Finding> {
     }
 }
 
+/// Reports a server that can drop locks when it replays its append-only file. The restart quarantine does not make up for
+/// that, because it does not protect done marks.
+fn check_aof_replay(
+    input: &EvaluationInput,
+    node: &NodeReport,
+    info: &NodeInfo,
+) -> Option<Finding> {
+    let node = Some(node.name.as_str());
+    let unchecked = |reason: &str| {
+        let problem = format!("permissions of the user default not checked: {reason}");
+        AOF_REPLAY_UNCHECKED.finding(node, problem)
+    };
+    Some(match info.replay_risk.as_ref()? {
+        // Without a key prefix, a denied sample lock proves nothing about the application's keys.
+        ReplayRisk::KeyDenied(_) if input.key_prefix.is_empty() => {
+            unchecked("it may not write all keys, and no key prefix is set")
+        }
+        ReplayRisk::Denied(message) | ReplayRisk::KeyDenied(message) => {
+            let problem = format!("this version can replay its AOF as the user default: {message}");
+            AOF_REPLAY.finding(node, problem)
+        }
+        ReplayRisk::QueryFailed(message) => {
+            let mut finding = unchecked(&format!("ACL DRYRUN: {message}"));
+            finding.advice.push_str(
+                ". Or, if the command was denied, grant +acl|dryrun to the locks' user with ACL SETUSER on each server \
+                 and replica",
+            );
+            finding
+        }
+        ReplayRisk::Cluster => unchecked("the servers of a cluster are not queried"),
+    })
+}
+
 /// Reports the checks that could not run because the node did not provide the information.
 fn unchecked_findings(input: &EvaluationInput, node: &NodeReport, info: &NodeInfo) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -255,6 +288,7 @@ fn skipped_checks(input: &EvaluationInput, server: &ServerInfo) -> Vec<&'static 
         (server.redis_version.is_none() && server.valkey_version.is_none(), OLD_VERSION.code),
         (!has_memory, EVICTION.code),
         (!input.has_quarantine && server.is_aof_enabled.is_none(), PERSISTENCE.code),
+        (aof_replay::is_affected(server).is_none(), AOF_REPLAY.code),
         (server.replica_count.is_none(), REPLICAS.code),
     ];
     checks.into_iter().filter_map(|(is_missing, code)| is_missing.then_some(code)).collect()
@@ -356,6 +390,7 @@ mod tests {
             acl: acl_status,
             turn_key_error: None,
             missing_masters: None,
+            replay_risk: None,
         };
         NodeReport { name: name.to_owned(), is_cluster_or_sentinel: false, info: Some(Ok(info)) }
     }

@@ -36,6 +36,7 @@ use crate::{
 /// | `cluster-server` | warning | a standalone URL names one server of a cluster, which may lack some hash slots |
 /// | `eviction` | warning | `maxmemory` is set, and the policy is not `noeviction`, so the server can evict locks |
 /// | `persistence` | warning; advice on a single node | no append-only file and no `restart_quarantine` |
+/// | `aof-replay` | warning | this version can replay its append-only file as [the user `default`](crate::guide::operations#aof-and-the-default-user), which may not write the locks or run `SELECT` |
 /// | `replicas` | warning; advice for a cluster or under Sentinel | a failover to a replica can lose locks |
 /// | `clock` | warning | a clock differs by more than a second from this machine's or another node's |
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |
@@ -47,6 +48,7 @@ use crate::{
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs, or a cluster's `CLUSTER SLOTS` fails |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
 /// | `fsync-unchecked` | unchecked | the append-only file is on, but `CONFIG GET appendfsync` is refused |
+/// | `aof-replay-unchecked` | unchecked | `aof-replay` may apply, but `ACL DRYRUN` fails, the node is a cluster, or `default` is denied only keys and no key prefix is set |
 /// | `rights-unchecked` | unchecked | the server does not report ACL permissions |
 /// | `keys-unchecked` | unchecked | the user may only use some keys or channels, and no key prefix is set |
 ///

@@ -101,13 +101,13 @@ impl Server {
         self.process.resume().expect("the server can continue");
     }
 
-    /// Kills the process. All its data is lost.
+    /// Kills the process. Without persistence, all its data is lost.
     pub(crate) fn kill(&self) {
         self.process.kill();
         *self.admin() = None;
     }
 
-    /// Starts the server again on its port, empty.
+    /// Starts the server again on its port. Without persistence, it is then empty.
     pub(crate) fn restart(&self) {
         self.kill();
         self.process.restart().unwrap_or_else(|error| panic!("{error}"));
@@ -144,6 +144,15 @@ impl Server {
         let mut numbers = version.expect("INFO contains redis_version").trim().split('.');
         let mut number = || numbers.next().and_then(|number| number.parse().ok());
         number().zip(number()).expect("a version begins with two numbers")
+    }
+
+    /// Whether this version can replay its AOF with the ACL permissions of `default`.
+    pub(crate) fn has_aof_replay_bug(&self) -> bool {
+        let info: String = self.query(&["INFO", "server"]);
+        match info.lines().find_map(|line| line.strip_prefix("valkey_version:")) {
+            Some(version) => version.split('.').flat_map(str::parse::<u32>).lt([9, 1, 2]),
+            None => ((7, 0)..(8, 6)).contains(&self.version()),
+        }
     }
 
     /// If the server is older than `since`, reports the test as skipped for lack of `feature` and returns true.

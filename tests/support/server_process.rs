@@ -180,12 +180,21 @@ fn launch(
 }
 
 /// Waits until `child`, and not some other server, replies on `port`. Returns false if it exits or times out first.
+///
+/// A server that requires a login must have the user `admin` with the password `admin`.
 fn wait_until_ready(port: u16, child: &mut Child) -> bool {
     let deadline = Instant::now() + START_TIMEOUT;
     let own = format!("process_id:{}\r\n", child.id());
     while Instant::now() < deadline && matches!(child.try_wait(), Ok(None)) {
         let info = connect(port, Duration::from_secs(1)).and_then(|mut connection| {
-            redis::cmd("INFO").arg("server").query::<String>(&mut connection)
+            let info = redis::cmd("INFO").arg("server").take();
+            match info.query::<String>(&mut connection) {
+                Err(error) if error.code() == Some("NOAUTH") => {
+                    redis::cmd("AUTH").arg("admin").arg("admin").exec(&mut connection)?;
+                    info.query(&mut connection)
+                }
+                reply => reply,
+            }
         });
         if info.is_ok_and(|info| info.contains(&own)) {
             return true;

@@ -18,11 +18,14 @@ async fn preflight_checks_every_cluster_master() {
         assert!(preflight.findings().iter().any(names_server), "{address} in {preflight}");
     }
     let preflight = run_preflight(cluster.builder()).await;
-    assert!(preflight.findings().is_empty(), "{preflight}");
+    let is_affected = cluster.servers[0].has_aof_replay_bug();
+    let unchecked = Vec::from_iter(is_affected.then_some("aof-replay-unchecked"));
+    assert_eq!(checks(&preflight), unchecked, "{preflight}");
+    assert!(cluster.servers.iter().all(|server| server.calls("acl|dryrun") == 0));
     cluster.servers[1].command(&["CONFIG", "SET", "maxmemory", "100mb"]);
     cluster.servers[1].command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     let preflight = run_preflight(cluster.builder()).await;
-    assert_eq!(checks(&preflight), ["eviction"], "{preflight}");
+    assert_eq!(checks(&preflight), [vec!["eviction"], unchecked].concat(), "{preflight}");
     assert_eq!(preflight.findings()[0].node(), Some(&*cluster.addresses()));
 }
 

@@ -118,8 +118,11 @@ async fn replica_and_its_master_are_reported() {
 async fn critical_finding_on_minority_is_warning() {
     let servers = healthy_servers(3);
     let urls = || {
-        let limited =
-            servers[0].create_user("limited", "secret", &["~*", "&*", "+info", "+time", "+ping"]);
+        let limited = servers[0].create_user(
+            "limited",
+            "secret",
+            &["~*", "&*", "+info", "+time", "+ping", "+acl|dryrun"],
+        );
         let others = servers[1..].iter().map(Server::url);
         LockManager::quorum([limited].into_iter().chain(others)).restart_quarantine(secs(60))
     };
@@ -325,16 +328,20 @@ async fn documented_acl_user_lacks_only_preflight_permissions() {
     let server = by_check(&preflight, "server-unchecked");
     assert!(server.problem().contains("info"), "{server}");
     assert!(server.problem().ends_with(
-        "not checked: eviction, not-master, old-version, persistence, replicas, same-server"
+        "not checked: aof-replay, eviction, not-master, old-version, persistence, replicas, same-server"
     ));
-    let more = ["+info", "+time", "+config|get"];
+    let more = ["+info", "+time", "+config|get", "+acl|dryrun"];
     let urls = servers.iter().map(|server| {
         server.create_user("curious", "secret", &[guide_rules(), more.to_vec()].concat())
     });
     let preflight = run_preflight(LockManager::quorum(urls).key_prefix("app:")).await;
     assert!(preflight.findings().is_empty(), "{preflight}");
     let urls = servers.iter().map(|server| {
-        server.create_user("curious", "secret", &[guide_rules(), vec!["+info"]].concat())
+        server.create_user(
+            "curious",
+            "secret",
+            &[guide_rules(), vec!["+info", "+acl|dryrun"]].concat(),
+        )
     });
     let preflight = run_preflight(LockManager::quorum(urls).key_prefix("app:")).await;
     assert_eq!(checks(&preflight), ["fsync-unchecked"; 3], "{preflight}");
@@ -360,7 +367,7 @@ async fn each_missing_command_permission_is_reported() {
         ("ping", "ping-right"),
     ] {
         let without = format!("-{command}");
-        let rules = [guide_rules(), vec!["+info", &without]].concat();
+        let rules = [guide_rules(), vec!["+info", "+acl|dryrun", &without]].concat();
         let url = servers[0].create_user("limited", "secret", &rules);
         let preflight = run_preflight(LockManager::single(url).key_prefix("app:")).await;
         let found = only_finding(&preflight, check);
@@ -375,8 +382,7 @@ async fn missing_key_and_channel_permissions_are_reported() {
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {
         return;
     }
-    let commands =
-        "+info +eval +evalsha +ping +get +set +pttl +pexpire +del +publish +subscribe +unsubscribe";
+    let commands = "+info +acl|dryrun +eval +evalsha +ping +get +set +pttl +pexpire +del +publish +subscribe +unsubscribe";
     for (patterns, expected) in [
         ("~app:* ~{app:*}:fence &app:*:released &{app:*}:released", None),
         ("~app:* &{app:*}:released", Some(("rights", "~app:* ~{app:*}:fence"))),
@@ -432,7 +438,7 @@ async fn unfenced_manager_needs_no_counter_key_permission() {
         return;
     }
     let commands = ["+info", "+eval", "+evalsha", "+ping", "+get", "+set", "+pttl", "+pexpire"];
-    let more = ["+del", "+publish", "+subscribe", "+unsubscribe"];
+    let more = ["+del", "+publish", "+subscribe", "+unsubscribe", "+acl|dryrun"];
     let unfenced = async |patterns: &[&str]| {
         let rules = [&["resetchannels"], patterns, &commands, &more].concat();
         let url = servers[0].create_user("limited", "secret", &rules);
@@ -447,7 +453,11 @@ async fn unfenced_manager_needs_no_counter_key_permission() {
 #[tokio::test]
 async fn key_permissions_are_unchecked_without_key_prefix() {
     let servers = healthy_servers(1);
-    let url = servers[0].create_user("limited", "secret", &[guide_rules(), vec!["+info"]].concat());
+    let url = servers[0].create_user(
+        "limited",
+        "secret",
+        &[guide_rules(), vec!["+info", "+acl|dryrun"]].concat(),
+    );
     let preflight = run_preflight(LockManager::single(url)).await;
     assert_eq!(only_finding(&preflight, "keys-unchecked").severity(), Severity::Unchecked);
     if servers[0].skip_if_unsupported("redis.acl_check_cmd", (7, 0)) {

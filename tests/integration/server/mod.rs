@@ -1,5 +1,6 @@
 //! Server errors, restarts, and what is sent to and stored on a server.
 
+mod aof_replay;
 mod command_counts;
 mod duplicate_nodes;
 mod errors;
