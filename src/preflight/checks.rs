@@ -32,6 +32,14 @@ pub(super) static NOT_MASTER: Check = Check {
     advice: "use the master's address; with Sentinel, use redis-sentinel://host1:26379,host2:26379/master-name \
              (rediss-sentinel:// for TLS)",
 };
+pub(super) static ACTIVE_REPLICA: Check = Check {
+    code: "not-master",
+    severity: Severity::Critical,
+    consequence: "each active replica grants the same lock, so a lock can have two holders, even with a quorum",
+    advice: with_moving_rule!(
+        "move the locks to one server without active replication, or to a quorum of independent masters"
+    ),
+};
 pub(super) static WRITES_REFUSED: Check = Check {
     code: "no-writes",
     severity: Severity::Critical,

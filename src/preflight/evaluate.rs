@@ -8,9 +8,10 @@ use std::cmp::Reverse;
 use super::{
     EvaluationInput, Finding, NodeReport, Severity, acl,
     checks::{
-        AOF_REPLAY, AOF_REPLAY_UNCHECKED, CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER, EVICTION, FSYNC,
-        FSYNC_UNCHECKED, MASTER_UNCHECKED, NO_ANSWER, NOT_MASTER, OLD_VERSION, PERSISTENCE,
-        REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT, UNTESTED_VERSION, WRITES_REFUSED,
+        ACTIVE_REPLICA, AOF_REPLAY, AOF_REPLAY_UNCHECKED, CLOCK, CLOCK_UNCHECKED, CLUSTER_SERVER,
+        EVICTION, FSYNC, FSYNC_UNCHECKED, MASTER_UNCHECKED, NO_ANSWER, NOT_MASTER, OLD_VERSION,
+        PERSISTENCE, REPLICAS, SAME_SERVER, SERVER_UNCHECKED, TURN_SLOT, UNTESTED_VERSION,
+        WRITES_REFUSED,
     },
     with_location,
 };
@@ -85,8 +86,11 @@ fn check_turn_key(input: &EvaluationInput, node: &NodeReport, info: &NodeInfo) -
 }
 
 fn check_server(input: &EvaluationInput, node: &NodeReport, server: &ServerInfo) -> Vec<Finding> {
+    // Unlike other replicas, the active replicas of KeyDB accept writes.
+    let is_active_replica = server.role.as_deref() == Some("active-replica");
+    let role_check = if is_active_replica { &ACTIVE_REPLICA } else { &NOT_MASTER };
     let checks = [
-        check_master_role(server).map(|problem| NOT_MASTER.finding(None, problem)),
+        check_master_role(server).map(|problem| role_check.finding(None, problem)),
         check_writes(server).map(|problem| WRITES_REFUSED.finding(None, problem)),
         check_version(server),
         check_cluster_server(node, server).map(|problem| CLUSTER_SERVER.finding(None, problem)),
@@ -446,6 +450,20 @@ mod tests {
             let found = evaluate_single(|server| server.redis_version = Some(version.to_owned()));
             assert_eq!(checks(&found) == ["old-version"], severity.is_some(), "{version}");
             assert_eq!(found.first().map(Finding::severity), severity, "{version}");
+        }
+    }
+
+    #[test]
+    fn active_replica_has_own_consequence_and_advice() {
+        for (role, consequence, advice) in [
+            ("active-replica", "two holders", "independent masters"),
+            ("slave", "refuses writes", "the master's address"),
+        ] {
+            let found = evaluate_single(|server| server.role = Some(role.to_owned()));
+            assert_eq!(checks(&found), ["not-master"]);
+            assert_eq!(found[0].severity(), Severity::Critical);
+            assert!(found[0].consequence().contains(consequence), "{}", found[0]);
+            assert!(found[0].advice().contains(advice), "{}", found[0]);
         }
     }
 

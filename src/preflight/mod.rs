@@ -27,7 +27,7 @@ use crate::{
 /// | [`check`](Finding::check) | severity | what was found |
 /// |---|---|---|
 /// | `same-server` | critical | two nodes are one server (the same run id) |
-/// | `not-master` | critical* | the node is a replica, or a Sentinel |
+/// | `not-master` | critical* | the node is a replica, even an active one that accepts writes, or a Sentinel |
 /// | `no-writes` | critical* | the server rejects writes: it cannot save, is full, or has too few replicas |
 /// | `no-command` | critical* | the server lacks a command that locks need, such as `EVAL` |
 /// | `old-version` | critical*; warning for Redis 6.0 | the server is older than Redis 6.2 |
