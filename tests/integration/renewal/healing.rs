@@ -334,9 +334,10 @@ async fn contended_locks_survive_stopped_server() {
         let manager = fixture.manager();
         let guard = kind(manager.lock("k")).await.unwrap();
         manager.inspect("k").await.unwrap();
-        servers[2].del("k");
+        // The counter comes first, because a heal can arrive as soon as the key is free.
         let ahead = (guard.fencing_token().get() + 1_000).to_string();
         servers[2].command(&["SET", "{k}:fence", &ahead]);
+        servers[2].del("k");
         eventually("every server has the key", async || {
             guard.extend(secs(600)).await.unwrap();
             servers.iter().all(|server| server.get("k").is_some())
