@@ -107,7 +107,7 @@ impl NodeContext {
         self.record_metrics(request.sent_at(), Some(&failure));
         let mut deferred = Deferred::default();
         if matches!(failure, Failure::SameServer { permanent: false, .. }) {
-            deferred.node_down = Some((DownReason::Unhealthy, failure.clone()));
+            deferred.node_down = Some((DownReason::Duplicate, failure.clone()));
         }
         match request {
             OutgoingRequest::Command(claim_cmd) => {
@@ -140,7 +140,7 @@ impl NodeContext {
     }
 }
 
-/// Logs once when a node goes down, with the cause, and once when it recovers.
+/// Logs when a node goes down, with the cause, and when it recovers.
 #[derive(Debug)]
 pub(super) struct ReachabilityLog {
     node: Arc<str>,
@@ -162,6 +162,9 @@ pub(super) enum DownReason {
     Unreachable,
     /// The node replies with errors such as `READONLY`. Only a successful lock command counts as recovery.
     Unhealthy,
+    /// The node is ignored, because it is connected to the same server as another node. It still replies to queries, so it
+    /// recovers like an unhealthy one.
+    Duplicate,
 }
 
 impl ReachabilityLog {
@@ -170,10 +173,13 @@ impl ReachabilityLog {
     }
 
     /// Logs that the node is down, unless it is already marked as down.
+    ///
+    /// A duplicate is logged even then, once per outage: its server is running, so the earlier cause would mislead.
     pub(super) fn mark_down(&self, reason: DownReason, cause: &dyn Display) {
         let mut down = lock(&self.downtime);
-        if down.is_none() {
-            *down = Some(Downtime { since: clock::now(), reason });
+        if down.is_none_or(|down| reason == DownReason::Duplicate && down.reason != reason) {
+            let since = down.map_or_else(clock::now, |down| down.since);
+            *down = Some(Downtime { since, reason });
             self.is_down.store(true, Ordering::Relaxed);
             logging::warn!(target: targets::NODE, node = %self.node, %cause, "node unreachable");
         }
@@ -211,6 +217,20 @@ mod tests {
         assert!(is_down(&reachability));
         reachability.mark_up(|| false);
         assert!(!is_down(&reachability));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn duplicate_replaces_other_reason_and_keeps_start_of_outage() {
+        for other in [DownReason::Unreachable, DownReason::Unhealthy] {
+            let reachability = ReachabilityLog::new("a:1".into());
+            let downtime = || lock(&reachability.downtime).unwrap();
+            reachability.mark_down(other, &"failed");
+            let since = downtime().since;
+            tokio::time::advance(Duration::from_secs(1)).await;
+            reachability.mark_down(DownReason::Duplicate, &"same server");
+            reachability.mark_down(other, &"failed");
+            assert_eq!((downtime().reason, downtime().since), (DownReason::Duplicate, since));
+        }
     }
 
     #[test]

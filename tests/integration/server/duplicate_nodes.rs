@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use redlatch::{LockManager, LockManagerBuilder};
 
-use crate::support::{Events, Fixture, Proxy, Server, eventually, millis, secs, with_timeout};
+use crate::support::{
+    Events, Fixture, Proxy, Server, Trace, eventually, millis, secs, with_timeout,
+};
 
 /// Returns a builder with a generous node timeout and unlimited `outage_patience`, so that mistaking a configuration
 /// error for an outage fails the test by timing out.
@@ -74,6 +76,44 @@ async fn lock_is_renewed_while_minority_node_is_duplicate() {
     proxies[2].disconnect_all();
     events.wait_for_renewals(20).await;
     with_timeout(guard.release()).await.unwrap();
+}
+
+#[tokio::test]
+async fn node_returning_as_duplicate_is_logged_once_per_outage() {
+    let (fixture, trace) = (Fixture::with_servers(2), Trace::start());
+    let (proxies, builder) = fixture.proxied();
+    let manager = builder.build().unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap();
+    let count = |level: &str, text: &str| {
+        let events = trace.events().into_iter().filter(|event| event.level == level);
+        events.filter(|event| event.fields.values().any(|value| value.contains(text))).count()
+    };
+    let extend_error = async || guard.try_extend(secs(600)).await.unwrap_err().to_string();
+    for outage in 1..=2 {
+        proxies[1].disconnect_all_on("\r\n");
+        eventually("the node is down", async || {
+            extend_error().await;
+            count("WARN", "node unreachable") == 2 * outage - 1
+        })
+        .await;
+
+        proxies[1].set_upstream(&fixture.servers()[0]);
+        proxies[1].disconnect_all();
+        proxies[1].heal();
+        for _ in 0..3 {
+            let is_ignored = async || extend_error().await.contains("are the same server");
+            eventually("the node is ignored", is_ignored).await;
+            // A duplicate replies to queries, which is no recovery.
+            with_timeout(manager.ping()).await;
+        }
+        assert_eq!(count("WARN", "are the same server"), outage);
+        assert_eq!(count("INFO", "node reachable again"), outage - 1);
+
+        proxies[1].set_upstream(&fixture.servers()[1]);
+        eventually("the node votes", async || guard.try_extend(secs(600)).await.is_ok()).await;
+        assert_eq!(count("WARN", "node unreachable"), 2 * outage);
+        assert_eq!(count("INFO", "node reachable again"), outage);
+    }
 }
 
 #[tokio::test]
