@@ -227,6 +227,9 @@ macro_rules! setters {
         /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///
+        /// The callback can outlive the lock. If it sends to a channel, stop the receiver on [`loss`](crate::LockGuard::loss),
+        /// and do not wait for the channel to close.
+        ///
         /// ```
         /// # use redlatch::{LockManager, RenewalEvent};
         /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
