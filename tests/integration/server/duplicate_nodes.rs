@@ -90,6 +90,7 @@ async fn node_returning_as_duplicate_is_logged_once_per_outage() {
     };
     let extend_error = async || guard.try_extend(secs(600)).await.unwrap_err().to_string();
     for outage in 1..=2 {
+        proxies[1].set_upstream(&fixture.servers()[0]);
         proxies[1].disconnect_all_on("\r\n");
         eventually("the node is down", async || {
             extend_error().await;
@@ -97,8 +98,6 @@ async fn node_returning_as_duplicate_is_logged_once_per_outage() {
         })
         .await;
 
-        proxies[1].set_upstream(&fixture.servers()[0]);
-        proxies[1].disconnect_all();
         proxies[1].heal();
         for _ in 0..3 {
             let is_ignored = async || extend_error().await.contains("are the same server");
