@@ -6,7 +6,7 @@
 
 use redis::{Value, cmd};
 
-use super::info::{ServerInfo, Version, decode, parse_version};
+use super::info::{ServerInfo, Version, decode, is_key_denial, parse_version};
 use crate::{connection::ManagedConnection, protocol::error::Failure, types::key::Key};
 
 const FIRST_AFFECTED_REDIS: Version = [7, 0, 0];
@@ -53,7 +53,7 @@ pub(super) async fn fetch(
         return Some(ReplayRisk::Cluster);
     }
     match fetch_refusals(connection, sample_key).await {
-        Ok(refusals) => match refusals.iter().find(|refusal| !refusal.ends_with(" key")) {
+        Ok(refusals) => match refusals.iter().find(|refusal| !is_key_denial(refusal)) {
             Some(refusal) => Some(ReplayRisk::Denied(refusal.clone())),
             None => refusals.into_iter().next().map(ReplayRisk::KeyDenied),
         },

@@ -302,15 +302,17 @@ async fn query_one(connection: &ManagedConnection, command: Cmd) -> Result<Value
 pub(super) fn is_key_error(failure: &Failure) -> bool {
     let Failure::Redis(error) = failure else { return false };
     match error.code() {
-        Some("NOPERM") => {
-            let message = error.detail().unwrap_or_default();
-            // The message for a denied command names the user, and that name may contain "key".
-            message.contains("key") && !message.contains("run the")
-        }
+        Some("NOPERM") => is_key_denial(error.detail().unwrap_or_default()),
         // No server serves the key's hash slot. If the whole cluster is down instead, the key is not the cause.
         Some("CLUSTERDOWN") => error.detail().unwrap_or_default().contains("slot"),
         code => code.is_some_and(|code| CLUSTER_ROUTING_CODES.contains(&code)),
     }
+}
+
+/// Whether the message of an ACL refusal is about a key.
+pub(super) fn is_key_denial(message: &str) -> bool {
+    // The message for a denied command names the user, and that name may contain "key".
+    message.contains("key") && !message.contains("run the")
 }
 
 /// What a node reports about itself, as far as the user's permissions allow.
