@@ -121,6 +121,13 @@ fn every_image_is_inlined_in_rustdoc() {
     assert!(svgs.len() > 2);
 }
 
+/// Returns the rules that follow `ACL SETUSER {start}` in `docs/operations.md`.
+pub(crate) fn acl_rules_after(start: &str) -> Vec<&'static str> {
+    let manual = include_str!("../../docs/operations.md");
+    let (_, rest) = manual.split_once(&format!("ACL SETUSER {start} ")).unwrap();
+    rest.split(['`', '\r', '\n']).next().unwrap().split(' ').collect()
+}
+
 /// Returns the link definition `[name]: data:..`, with every byte percent-encoded that is not safe in a link.
 fn inline(picture: &Path) -> String {
     let name = picture.file_stem().unwrap().to_str().unwrap();

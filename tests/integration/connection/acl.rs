@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use redlatch::deadpool_redis::redis::{Client, Connection, PubSub, Value, from_redis_value};
 use redlatch::{LockGuard, LockManager, LockManagerBuilder};
 
+use crate::guide::acl_rules_after;
 use crate::support::shared_process::uninterrupted;
 use crate::support::{
     Events, Fixture, LONG_TTL, MAX_WAIT, Server, eventually, millis, on_servers, poll_times, secs,
@@ -51,8 +52,7 @@ async fn minimal_acl_allows_lock_lifecycle(fixture: Fixture) {
 async fn recommended_acl_leaves_acl_log_empty() {
     let server = Server::start();
     let guide = include_str!("../../../docs/operations.md");
-    let (_, rules) = guide.split_once("ACL SETUSER locks on >password ").unwrap();
-    let mut rules: Vec<&str> = rules.lines().next().unwrap().split(' ').collect();
+    let mut rules = acl_rules_after("locks on >password");
     if server.version() >= (7, 2) {
         let (_, more) = guide.split_once("From Redis 7.2 on and for Valkey, add `").unwrap();
         rules.push(more.split('`').next().unwrap());

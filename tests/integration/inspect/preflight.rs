@@ -2,6 +2,7 @@
 
 use redlatch::{Finding, LockManager, LockManagerBuilder, Node, Preflight, Severity};
 
+use crate::guide::acl_rules_after;
 use crate::support::{
     Monitor, Server, block_on_without_runtime, eventually, millis, secs, with_timeout,
 };
@@ -537,7 +538,5 @@ fn only_finding<'a>(preflight: &'a Preflight, check: &str) -> &'a Finding {
 
 /// Returns the ACL rules that `docs/operations.md` recommends for the prefix `app:`.
 fn guide_rules() -> Vec<&'static str> {
-    let guide = include_str!("../../../docs/operations.md");
-    let (_, rules) = guide.split_once("ACL SETUSER locks on >password ").unwrap();
-    rules.lines().next().unwrap().split(' ').collect()
+    acl_rules_after("locks on >password")
 }

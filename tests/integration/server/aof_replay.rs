@@ -2,6 +2,7 @@
 
 use redlatch::{LockManager, LockManagerBuilder, Once, Preflight, Severity};
 
+use crate::guide::acl_rules_after;
 use crate::support::{LONG_TTL, Proxy, Server, eventually, secs, with_timeout};
 
 const WARNING: (&str, Severity) = ("aof-replay", Severity::Warning);
@@ -9,7 +10,7 @@ const UNCHECKED: (&str, Severity) = ("aof-replay-unchecked", Severity::Unchecked
 
 #[tokio::test]
 async fn lock_and_done_mark_survive_restart_with_documented_users() {
-    let server = start_server(documented_rules("default")).await;
+    let server = start_server(&acl_rules_after("default").join(" ")).await;
     drop(assert_findings(prefixed(&server), &[]).await);
     let manager = build(prefixed(&server));
     let guard = with_timeout(manager.lock("k").ttl(LONG_TTL).acquire()).await.unwrap();
@@ -100,19 +101,12 @@ async fn only_affected_server_with_aof_is_queried() {
     }
 }
 
-/// Returns the rules of the line `ACL SETUSER {user} ..` in the manual.
-fn documented_rules(user: &str) -> &'static str {
-    let manual = include_str!("../../../docs/operations.md");
-    let (_, rest) = manual.split_once(&format!("ACL SETUSER {user} ")).unwrap();
-    rest.split(['`', '\n']).next().unwrap()
-}
-
 /// Starts a server with AOF, the manual's user `locks`, and these rules for `default`.
 async fn start_server(default_rules: &str) -> Server {
     let args = format!(
         "--appendonly yes --appendfsync always --user admin on >admin ~* &* +@all \
          --user default {default_rules} --user locks {} +select +info +acl|dryrun",
-        documented_rules("locks"),
+        acl_rules_after("locks").join(" "),
     );
     let server = Server::start_with(&args.split(' ').collect::<Vec<_>>());
     log_in_when_loaded(&server).await;
