@@ -50,7 +50,7 @@ const E6CCB6A: Version = Version {
     touch: script!("e6ccb6a", "holder", "touch"),
     ..version!("e6ccb6a", "turn", "holder")
 };
-/// 13af71c6, 988d16f4, cd0f0c41, 994adc60, 19cb634b, 86bf310c, 1ddc219e and a3b45db7 have the same scripts.
+/// 13af71c6, 988d16f4, cd0f0c41, 994adc60, 19cb634b, 86bf310c, 1ddc219e, a3b45db7 and 929de4bf have the same scripts.
 const D9736FED: Version = Version {
     touch: concat!(script!("e6ccb6a", "holder"), script!("d9736fed", "touch")),
     ..E6CCB6A
