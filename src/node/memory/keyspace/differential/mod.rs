@@ -162,6 +162,12 @@ fn scripts_and_keyspace_agree_on_random_commands() {
 }
 
 #[test]
+fn scripts_and_keyspace_agree_on_strict_lua() {
+    let mut server = Server::start().with_strict_lua();
+    assert_eq!((0..SEEDS).try_for_each(|seed| compare(&mut server, seed, None)), Ok(()));
+}
+
+#[test]
 fn comparison_detects_removal_of_each_rule() {
     let mut server = Server::start();
     let is_undetected = |(rule, mutation): &&(&str, Mutation)| {

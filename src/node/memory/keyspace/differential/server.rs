@@ -22,6 +22,8 @@ pub(super) type Mutation = (&'static str, &'static str);
 
 pub(super) struct Server {
     connection: redis::Connection,
+    /// Lua code that runs between the test's clock and each script.
+    prelude: &'static str,
     _process: Process,
     _directory: TempDir,
 }
@@ -50,12 +52,17 @@ impl Server {
         let start = tokio::time::Instant::now();
         loop {
             if let Ok(connection) = client.get_connection() {
-                return Self { connection, _process: process, _directory: directory };
+                return Self { connection, prelude: "", _process: process, _directory: directory };
             }
             assert_eq!(process.0.try_wait().unwrap(), None, "the server has exited");
             assert!(start.elapsed() < Duration::from_secs(30), "the server does not start");
             std::thread::sleep(Duration::from_millis(5));
         }
+    }
+
+    /// Makes the scripts run as on another Lua interpreter; see `strict_lua.lua`.
+    pub(super) fn with_strict_lua(self) -> Self {
+        Self { prelude: include_str!("strict_lua.lua"), ..self }
     }
 
     pub(super) fn clear(&mut self) {
@@ -122,7 +129,7 @@ impl Server {
         let mut pipeline = redis::pipe();
         pipeline
             .cmd("EVAL")
-            .arg([include_str!("clock.lua"), &script].concat())
+            .arg([include_str!("clock.lua"), self.prelude, &script].concat())
             .arg(&args[2..])
             .arg(now_ms);
         let (reply, payload): (Value, Option<String>) =
