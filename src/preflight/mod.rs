@@ -34,7 +34,7 @@ use crate::{
 /// | `rights` | critical* | the Redis user may not run a command that locks need, or may not access the prefix's keys |
 /// | `no-answer` | critical* | the node is unreachable or returns an error, which the finding includes |
 /// | `cluster-server` | warning | a standalone URL names one server of a cluster, which may lack some hash slots |
-/// | `eviction` | warning | `maxmemory` is set, and the policy is not `noeviction`, so the server can evict locks |
+/// | `eviction` | warning | the policy is not `noeviction`, and `maxmemory` is set or not reported, so the server can evict locks |
 /// | `persistence` | warning; advice on a single node | no append-only file and no `restart_quarantine` |
 /// | `aof-replay` | warning | this version can replay its append-only file as [the user `default`](crate::guide::operations#aof-and-the-default-user), which may not write the locks or run `SELECT` |
 /// | `replicas` | warning; advice for a cluster or under Sentinel | a failover to a replica can lose locks |
