@@ -523,7 +523,7 @@ impl Shared {
 }
 
 /// Spawns a connection's driver. The connection is retired when `outdated` completes, which means that the master has
-/// changed or the certificates were renewed. That future is dropped when the driver exits.
+/// changed or the connection's TLS settings are out of date. That future is dropped when the driver exits.
 fn spawn_driver(
     driver: impl Future<Output = ()> + Send + 'static,
     connection: &Arc<Connection>,

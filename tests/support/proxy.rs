@@ -1,7 +1,8 @@
 //! A TCP proxy that injects network faults between a client and a server.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{sleep, spawn};
@@ -15,7 +16,7 @@ use super::server::Server;
 /// Forwards traffic to a server and back, unchanged until a fault is enabled.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    port: u16,
+    address: SocketAddr,
     shared: Arc<Shared>,
 }
 
@@ -30,6 +31,8 @@ struct Shared {
     sockets: Mutex<Vec<TcpStream>>,
     /// Connections accepted so far.
     accepted: AtomicUsize,
+    /// Connections with these IDs are closed at once.
+    rejected: Mutex<Range<usize>>,
     /// Connections with an ID up to this one drop all traffic.
     blackholed: AtomicUsize,
     /// Connections with an ID up to this one hold back their requests.
@@ -80,16 +83,20 @@ impl Proxy {
     }
 
     pub(crate) fn with_listener(listener: TcpListener, server: &Server) -> Self {
-        let port = listener.local_addr().expect("the listener is bound").port();
+        let address = listener.local_addr().expect("the listener is bound");
         let upstream = AtomicU16::new(server.port());
         let shared = Arc::new(Shared { upstream, ..Shared::default() });
         let for_thread = Arc::clone(&shared);
         spawn(move || accept(&listener, &for_thread));
-        Self { port, shared }
+        Self { address, shared }
     }
 
     pub(crate) fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
+        format!("redis://{}", self.address)
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
     }
 
     /// Forwards requests but drops every reply from now on.
@@ -179,6 +186,17 @@ impl Proxy {
         self.shared.upstream.store(server.port(), Ordering::SeqCst);
     }
 
+    /// Forwards new connections to the TLS port of `server`.
+    pub(crate) fn set_tls_upstream(&self, server: &Server) {
+        self.shared.upstream.store(Server::tls_port(server.port()), Ordering::SeqCst);
+    }
+
+    /// Lets the next `skip` connections through, and closes the `count` connections after them at once.
+    pub(crate) fn reject_connections(&self, skip: usize, count: usize) {
+        let first = self.accepted() + 1 + skip;
+        *self.shared.rejected() = first..first.saturating_add(count);
+    }
+
     /// How many connections the proxy has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.shared.accepted.load(Ordering::SeqCst)
@@ -201,7 +219,8 @@ impl Proxy {
     }
 
     /// Disables all faults except [`blackhole`](Self::blackhole), [`stall`](Self::stall),
-    /// [`fake_info`](Self::fake_info) and those of [`frames`](Self::frames). Dropped data stays lost.
+    /// [`reject_connections`](Self::reject_connections), [`fake_info`](Self::fake_info) and those of
+    /// [`frames`](Self::frames). Dropped data stays lost.
     pub(crate) fn heal(&self) {
         *self.shared.faults() = Faults::default();
     }
@@ -216,7 +235,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
         self.disconnect_all();
-        drop(TcpStream::connect(("127.0.0.1", self.port)));
+        drop(TcpStream::connect(self.address));
     }
 }
 
@@ -240,6 +259,10 @@ impl Shared {
 
     fn info(&self) -> std::sync::MutexGuard<'_, Option<String>> {
         self.info.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn rejected(&self) -> std::sync::MutexGuard<'_, Range<usize>> {
+        self.rejected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Disconnects if `chunk` contains a command that is configured to trigger it. Returns whether it did.
@@ -360,6 +383,9 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             return;
         }
         let id = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
+        if shared.rejected().contains(&id) {
+            continue;
+        }
         if let Ok(server) =
             TcpStream::connect(("127.0.0.1", shared.upstream.load(Ordering::SeqCst)))
         {

@@ -1,5 +1,6 @@
 //! A real Redis Cluster, started and owned by a single test.
 
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use redlatch::deadpool_redis::{cluster, redis::Value};
@@ -7,6 +8,12 @@ use redlatch::{LockManager, LockManagerBuilder, Node};
 
 use crate::certificate::{Certificate, tls_address};
 use crate::support::{LONG_TTL, MAX_WAIT, Server};
+
+/// A loopback address to which `localhost` does not resolve.
+pub(crate) const SECOND_IP: &str = "127.0.0.2";
+/// Server arguments with which it also listens on [`SECOND_IP`], and announces that.
+pub(crate) const ANNOUNCE_SECOND_IP: [&str; 5] =
+    ["--bind", "127.0.0.1", SECOND_IP, "--cluster-announce-ip", SECOND_IP];
 
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -57,11 +64,16 @@ impl Cluster {
     }
 
     fn start(masters: usize, replicas: usize, extra_args: &[&str]) -> Self {
+        Self::with_args(masters, &vec![extra_args.to_vec(); masters + replicas])
+    }
+
+    /// Starts one server for each list of arguments. The first `masters` of them share the slots.
+    pub(crate) fn with_args(masters: usize, extra_args: &[Vec<&str>]) -> Self {
         let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
-        let args = [&args, extra_args].concat();
-        let start = || Server::start_with(&args);
+        let start = |extra: &[&str]| Server::start_with(&[&args, extra].concat());
         let servers: Vec<Server> = std::thread::scope(|scope| {
-            let handles: Vec<_> = (0..masters + replicas).map(|_| scope.spawn(start)).collect();
+            let handles: Vec<_> =
+                extra_args.iter().map(|extra| scope.spawn(|| start(extra))).collect();
             handles.into_iter().map(|start| start.join().expect("the server starts")).collect()
         });
         let n = masters;
@@ -75,7 +87,7 @@ impl Cluster {
             add.extend(slots.iter().map(String::as_str));
             server.command(&add);
         }
-        let is_tls = extra_args.contains(&"--tls-cluster");
+        let is_tls = extra_args[0].contains(&"--tls-cluster");
         for server in &servers[1..] {
             let name = if is_tls { tls_address(server) } else { server.name() };
             let (host, port) = name.split_once(':').expect("a name has a port");
@@ -238,6 +250,15 @@ impl SlotMigration<'_> {
     }
 }
 
+/// If the system lacks [`SECOND_IP`], as macOS does by default, reports the test as skipped and returns true.
+pub(crate) fn skip_without_second_ip() -> bool {
+    let is_missing = TcpListener::bind((SECOND_IP, 0)).is_err();
+    if is_missing {
+        Server::skip(&format!("the system lacks the address {SECOND_IP}"));
+    }
+    is_missing
+}
+
 /// Creates a cluster pool with these seed URLs.
 pub(crate) fn pool(urls: Vec<String>) -> cluster::Pool {
     cluster::Config::from_urls(urls).create_pool(None).expect("the URLs are valid")
@@ -260,7 +281,7 @@ pub(crate) fn replication_info(server: &Server, field: &str) -> String {
     value.unwrap_or_default().trim().to_owned()
 }
 
-fn node_id(server: &Server) -> String {
+pub(crate) fn node_id(server: &Server) -> String {
     server.query(&["CLUSTER", "MYID"])
 }
 

@@ -46,6 +46,11 @@ mod tls;
 mod tls_both_features;
 #[cfg(feature = "cli")]
 mod tls_handshake;
+#[cfg(any(
+    feature = "cli",
+    all(feature = "tls-native-tls", not(feature = "tls-rustls"), not(target_os = "macos"))
+))]
+mod tls_single_endpoint;
 // The TLS library of macOS ignores `SSL_CERT_FILE`.
 #[cfg(all(feature = "tls-native-tls", not(feature = "tls-rustls"), not(target_os = "macos")))]
 mod tls_system_library;

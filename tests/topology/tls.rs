@@ -3,7 +3,7 @@
 use redlatch::{LockManager, Node};
 
 use crate::certificate::{Certificate, tls_address};
-use crate::cluster_fixture::Cluster;
+use crate::cluster_fixture::{ANNOUNCE_SECOND_IP, Cluster, SECOND_IP, skip_without_second_ip};
 use crate::notices::assert_notice_hands_over;
 use crate::sentinel_fixture::MASTER_NAME;
 use crate::support::{Server, secs, with_timeout};
@@ -87,29 +87,33 @@ fn sentinels_with_custom_ca_can_have_different_credentials() {
 /// Cluster and Sentinel announce IP addresses, unless they are configured to announce host names.
 #[tokio::test]
 async fn error_names_announced_address_missing_from_certificate() {
-    if Certificate::for_servers().is_none() {
+    if Certificate::for_servers().is_none() || skip_without_second_ip() {
         return;
     }
     let localhost_cert = Certificate::with_extensions(&[
         "subjectAltName=DNS:localhost",
         "basicConstraints=CA:FALSE",
     ]);
-    let reason = "the server's certificate is for localhost and not for 127.0.0.1";
+    let reason = |ip| format!("the server's certificate is for localhost and not for {ip}");
     let by_name = |server: &Server| tls_address(server).replace("127.0.0.1", "localhost");
 
-    // Two servers are needed, because a lone server does not learn its own IP address.
-    let cluster = Cluster::with_tls(2, &localhost_cert);
+    // With a single address, the certificates would be verified for the name in the URL.
+    let args = [&localhost_cert.args()[..], &["--tls-cluster", "yes"]].concat();
+    let cluster = Cluster::with_args(2, &[args.clone(), [&args[..], &ANNOUNCE_SECOND_IP].concat()]);
     let url = format!("rediss-cluster://{}", by_name(&cluster.servers[0]));
     let error = immediate_error(open(&url, &localhost_cert)).await;
-    let is_listed = |server| error.contains(&tls_address(server));
-    assert!(error.contains("the cluster redirects clients to 127.0.0.1:"), "{error}");
-    assert!(cluster.servers.iter().all(is_listed) && error.contains(reason), "{error}");
+    let first = tls_address(&cluster.servers[0]);
+    let second = tls_address(&cluster.servers[1]).replace("127.0.0.1", SECOND_IP);
+    let redirects = |a, b| error.contains(&format!("the cluster redirects clients to {a}, {b}: "));
+    assert!(redirects(&first, &second) || redirects(&second, &first), "{error}");
+    let blames = |address, ip| error.contains(&format!("{address}: {}", reason(ip)));
+    assert!(blames(&first, "127.0.0.1") || blames(&second, SECOND_IP), "{error}");
 
     let master = Server::start_with(&localhost_cert.args());
     let sentinel = tls_sentinel(&master, &localhost_cert);
     let url = format!("rediss-sentinel://{}/{MASTER_NAME}", by_name(&sentinel));
     let error = immediate_error(open(&url, &localhost_cert)).await;
-    let expected = format!("master {}: {reason}", tls_address(&master));
+    let expected = format!("master {}: {}", tls_address(&master), reason("127.0.0.1"));
     assert!(error.contains(&expected), "{error}");
 }
 
