@@ -117,24 +117,34 @@ async fn certificate_with_address_needs_one_connection_to_each_shard() {
 }
 
 #[tokio::test]
-async fn renewed_lock_survives_failover_to_port_that_was_not_announced() {
-    let Some(service) = Service::start(1, &[NAME, NAME]) else { return };
-    let [master, successor] = &service.cluster.servers[..] else { unreachable!() };
+async fn renewed_lock_survives_planned_failover_to_new_port() {
+    assert_lock_survives_failover_to_new_port(|_| ()).await;
+}
+
+#[tokio::test]
+async fn renewed_lock_survives_crash_and_failover_to_new_port() {
+    assert_lock_survives_failover_to_new_port(Server::kill).await;
+}
+
+/// Promotes a server that was not announced when the manager connected, after applying `fault` to the old master.
+async fn assert_lock_survives_failover_to_new_port(fault: fn(&Server)) {
+    let Some(service) = Service::start(2, &[NAME, NAME, NAME]) else { return };
+    let [master, _, successor] = &service.cluster.servers[..] else { unreachable!() };
     let manager = manager(service.node());
-    let request = manager.lock("k").ttl(LONG_TTL).auto_renew_every(millis(100));
+    let request = manager.lock(KEYS[0]).ttl(LONG_TTL).auto_renew_every(millis(100));
     let guard = with_timeout(request.acquire()).await.unwrap();
 
     successor.command(&["CLUSTER", "REPLICATE", &node_id(master)]);
-    let has_key = async || successor.lock_keys() == ["k"];
+    let has_key = async || successor.lock_keys() == [KEYS[0]];
     eventually("the lock is replicated", has_key).await;
-    master.kill();
+    fault(master);
     successor.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
 
     eventually("a renewal reaches the new master", async || successor.script_calls() > 0).await;
     let deadline = guard.valid_until();
     eventually("the lock is renewed", async || guard.valid_until() > deadline).await;
     with_timeout(guard.release()).await.unwrap();
-    assert_eq!(successor.get("k"), None);
+    assert_eq!(successor.get(KEYS[0]), None);
 }
 
 #[tokio::test]
