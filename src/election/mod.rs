@@ -218,6 +218,7 @@ impl Election {
     ///
     /// The [retry policy](Self::retry) applies to each campaign. A warning is logged when campaigns begin to fail for a
     /// reason other than an existing leader, and again if a permanent error, such as a wrong password, follows an outage.
+    /// The first term after such a warning, or after a lost term, logs `elected` at the level `info`.
     ///
     /// In a spawned task, use [`lead_cloned`](Self::lead_cloned). If `work` captures a reference or an
     /// `Arc<dyn Trait>`, the compiler rejects `lead` there with "implementation of `Send` is not general enough".
@@ -303,9 +304,14 @@ impl Election {
     ) -> Result<T> {
         let mut failures = 0;
         let mut worst_failure = CampaignFailure::Contended;
+        let mut was_term_lost = false;
         loop {
             match self.campaign().await {
                 Ok(guard) => {
+                    if was_term_lost || worst_failure > CampaignFailure::Contended {
+                        let (key, fencing_token) = (&*self.name, guard.fencing_token().get());
+                        logging::info!(target: targets::ELECTION, key, fencing_token, "elected");
+                    }
                     failures = 0;
                     worst_failure = CampaignFailure::Contended;
                     match guard
@@ -319,8 +325,13 @@ impl Election {
                             warn_if_unconfirmed(guard.release().await);
                             return Ok(value);
                         }
-                        Ok(ControlFlow::Continue(())) => warn_if_unconfirmed(guard.release().await),
+                        Ok(ControlFlow::Continue(())) => {
+                            let released = guard.release().await;
+                            was_term_lost = released.as_ref().is_err_and(Error::is_not_held);
+                            warn_if_unconfirmed(released);
+                        }
                         Err(error) => {
+                            was_term_lost = true;
                             logging::debug!(
                                 target: targets::ELECTION,
                                 key = &*self.name,
