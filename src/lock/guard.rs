@@ -332,6 +332,11 @@ impl LockGuard {
     /// finds that the key is gone or has another owner, or if the manager is closed. The future itself does not query
     /// Redis.
     ///
+    /// **Do not rely on code after `lost()` inside [`run`](crate::LockRequest::run),
+    /// [`run_once`](crate::LockRequest::run_once), [`lead`](crate::Election::lead),
+    /// [`lead_cloned`](crate::Election::lead_cloned) or [`while_held`](Self::while_held).** A loss drops their work before
+    /// that code can run. [Clean up in a destructor](crate::guide::using#the-life-of-a-guard) instead.
+    ///
     /// # Cancel safety
     ///
     /// This method is cancel safe: dropping the future does not affect the lock.
