@@ -1,6 +1,6 @@
 //! Clusters with TLS whose servers all announce one IP address. The tests run with either TLS backend.
 
-use std::{fs, net::TcpListener};
+use std::{fs, io::ErrorKind, net::TcpListener};
 
 use redlatch::{LockManager, LockManagerBuilder, Node};
 
@@ -215,6 +215,30 @@ async fn first_connect_reaches_healthy_shard_beside_dead_one() {
         let guard = with_timeout(manager(service.node()).lock(KEYS[1]).try_acquire()).await;
         with_timeout(guard.unwrap().release()).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn seed_and_shard_with_same_port_are_kept_apart() {
+    let (service, listener) = loop {
+        let Some(service) = Service::start(2, &[NAME, NAME]) else { return };
+        // Another test may have this port on the first address.
+        match TcpListener::bind(("127.0.0.1", service.proxies[0].address().port())) {
+            Ok(listener) => break (service, listener),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::AddrInUse),
+        }
+    };
+    let seed = tls_proxy((listener, &service.cluster.servers[1]));
+    let node = service.open(&format!("localhost:{}", seed.address().port()));
+    assert_acquires(&manager(node.clone()), KEYS[0]).await;
+    service.proxies[0].reject_connections(0, ALL);
+    assert_acquires(&manager(node), KEYS[1]).await;
+}
+
+#[tokio::test]
+async fn shard_is_reached_if_its_address_is_also_a_seed() {
+    let Some(service) = Service::start(2, &[NAME, NAME]) else { return };
+    let seeds = format!("localhost:{},{}", service.seed_port(), service.proxies[0].address());
+    assert_acquires(&manager(service.open(&seeds)), KEYS[0]).await;
 }
 
 #[tokio::test]
