@@ -55,8 +55,17 @@ const D9736FED: Version = Version {
     touch: concat!(script!("e6ccb6a", "holder"), script!("d9736fed", "touch")),
     ..E6CCB6A
 };
-const VERSIONS: [Version; 6] = [D9736FED, E6CCB6A, V2D7E34E, V31F0091, B898D96, EARLIEST];
-const VERSIONS_WITH_TURNS: [VersionWithTurns; 3] = [
+const B8F4A12B: Version = Version {
+    acquire: concat!(script!("e6ccb6a", "turn", "holder"), script!("b8f4a12b", "acquire")),
+    ..D9736FED
+};
+const VERSIONS: [Version; 7] = [B8F4A12B, D9736FED, E6CCB6A, V2D7E34E, V31F0091, B898D96, EARLIEST];
+const VERSIONS_WITH_TURNS: [VersionWithTurns; 4] = [
+    VersionWithTurns {
+        version: B8F4A12B,
+        shared: concat!(script!("e6ccb6a", "turn", "holder"), script!("b8f4a12b", "shared")),
+        leave: script!("e6ccb6a", "leave"),
+    },
     VersionWithTurns {
         version: D9736FED,
         shared: concat!(script!("e6ccb6a", "turn", "holder"), script!("d9736fed", "shared")),
