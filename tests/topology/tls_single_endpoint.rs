@@ -117,6 +117,34 @@ async fn certificate_with_address_needs_one_connection_to_each_shard() {
 }
 
 #[tokio::test]
+async fn probe_of_rejected_certificate_takes_one_handshake() {
+    let Some(service) = Service::start(1, &[NAME]) else { return };
+    // After half of the node timeout, a slow handshake would be probed on another connection.
+    let manager = service.builder().node_timeout(secs(600)).build().unwrap();
+    with_timeout(manager.lock("k").try_acquire()).await.unwrap().forget();
+    assert_eq!(service.proxies[0].accepted(), 3, "the discovery, the probe and the fallback");
+}
+
+#[tokio::test]
+async fn probe_of_certificate_rejected_for_seed_name_takes_one_handshake() {
+    let Some(service) = Service::start(1, &[OTHER_NAME, NAME]) else { return };
+    let manager = service.builder().node_timeout(secs(600)).build().unwrap();
+    let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+    assert_eq!(service.proxies[0].accepted(), 4, "two discoveries, each with a probe");
+}
+
+/// Only redis-rs 1.8.4 and later cache the store, and only with rustls.
+#[cfg(not(feature = "tls-native-tls"))]
+#[tokio::test]
+async fn connect_with_fallback_reads_trust_store_once() {
+    let Some(service) = Service::start(2, &[NAME, NAME]) else { return };
+    let reads = service.store.count_reads();
+    with_timeout(manager(service.node()).lock("k").try_acquire()).await.unwrap().forget();
+    assert_eq!(reads.try_iter().count(), 1);
+}
+
+#[tokio::test]
 async fn renewed_lock_survives_planned_failover_to_new_port() {
     assert_lock_survives_failover_to_new_port(|_| ()).await;
 }

@@ -1,6 +1,6 @@
 //! A system trust store that belongs to a single test, and TLS servers whose certificate is in it.
 
-use std::{env, fs, process::Command, thread};
+use std::{env, fs, io::Write, process::Command, sync::mpsc, thread};
 
 use redlatch::{LockManager, Node, internals::is_outage};
 
@@ -70,6 +70,24 @@ impl TrustStore {
         second
     }
 
+    /// Replaces the file with a named pipe that has the same contents. Returns a channel with a message for each read.
+    pub(crate) fn count_reads(&self) -> mpsc::Receiver<()> {
+        let (file, pems) = (self.file.clone(), fs::read(&self.file).unwrap());
+        let (sender, reads) = mpsc::channel();
+        replace_with_pipe(&file);
+        thread::spawn(move || {
+            loop {
+                // This blocks until there is a reader.
+                let mut pipe = fs::File::options().write(true).open(&file).unwrap();
+                sender.send(()).unwrap();
+                // The old pipe may still be open in the next iteration, and would count twice.
+                replace_with_pipe(&file);
+                pipe.write_all(&pems).unwrap();
+            }
+        });
+        reads
+    }
+
     /// Switches `server` to a newly trusted certificate, and closes its connections.
     pub(crate) fn rotate(&self, server: &Server) {
         let second = self.add_certificate();
@@ -79,6 +97,12 @@ impl TrustStore {
         server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     }
+}
+
+fn replace_with_pipe(file: &str) {
+    let pipe = format!("{file}.pipe");
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    fs::rename(pipe, file).unwrap();
 }
 
 /// Starts a server that needs no client certificate.
