@@ -26,6 +26,7 @@ macro_rules! link_definitions {
             "[configuration]: crate::guide::configuration\n",
             "[connections]: crate::guide::configuration#connections\n",
             "[correctness]: crate::guide::correctness\n",
+            "[credentials]: crate::guide::configuration#credentials-that-change\n",
             "[cron]: crate::guide::cron\n",
             "[dashboard]: crate::guide::recipes#example-programs\n",
             "[default user]: crate::guide::operations#aof-and-the-default-user\n",

@@ -39,7 +39,8 @@ impl Node {
 
     /// Calls `provider` to get the user and password for each new connection, and again before they expire if they [are
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
-    /// that change. On a Sentinel node, the credentials apply to the master. Credentials in the URL are ignored.
+    /// that change. On a Sentinel node, the credentials apply to the master. The URL's password is ignored. Its user
+    /// applies if the provider returns an empty user name.
     ///
     /// An open connection re-authenticates while it is in use. The provider should return within 5 seconds; after that,
     /// the next attempt to connect calls it again instead of waiting for the earlier call. While a new connection waits
