@@ -183,12 +183,17 @@ impl Proxy {
 
     /// Forwards new connections to another server, as after a DNS change.
     pub(crate) fn set_upstream(&self, server: &Server) {
-        self.shared.upstream.store(server.port(), Ordering::SeqCst);
+        self.set_upstream_port(server.port());
     }
 
     /// Forwards new connections to the TLS port of `server`.
     pub(crate) fn set_tls_upstream(&self, server: &Server) {
-        self.shared.upstream.store(Server::tls_port(server.port()), Ordering::SeqCst);
+        self.set_upstream_port(Server::tls_port(server.port()));
+    }
+
+    /// Forwards new connections to this port of 127.0.0.1.
+    pub(crate) fn set_upstream_port(&self, port: u16) {
+        self.shared.upstream.store(port, Ordering::SeqCst);
     }
 
     /// Lets the next `skip` connections through, and closes the `count` connections after them at once.

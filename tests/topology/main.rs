@@ -51,6 +51,8 @@ mod tls_handshake;
     all(feature = "tls-native-tls", not(feature = "tls-rustls"), not(target_os = "macos"))
 ))]
 mod tls_single_endpoint;
+#[cfg(feature = "cli")]
+mod tls_stub;
 // The TLS library of macOS ignores `SSL_CERT_FILE`.
 #[cfg(all(feature = "tls-native-tls", not(feature = "tls-rustls"), not(target_os = "macos")))]
 mod tls_system_library;

@@ -28,7 +28,7 @@ struct Service {
     cluster: Cluster,
     proxies: Vec<Proxy>,
     store: TrustStore,
-    _certificates: Vec<Certificate>,
+    certificates: Vec<Certificate>,
 }
 
 impl Service {
@@ -63,7 +63,7 @@ impl Service {
         });
         let cluster = Cluster::with_args(masters, &args.collect::<Vec<_>>());
         let proxies = listeners.into_iter().zip(&cluster.servers).map(tls_proxy).collect();
-        Some(Self { cluster, proxies, store, _certificates: certificates })
+        Some(Self { cluster, proxies, store, certificates })
     }
 
     /// A node whose seed is the last server.
@@ -285,4 +285,20 @@ async fn announced_plaintext_port_is_permanent_error() {
     let builder = service.builder().node_timeout(secs(2)).outage_patience(secs(3600));
     let error = with_timeout(builder.build().unwrap().lock("k").acquire()).await.unwrap_err();
     assert!(error.to_string().contains("does not speak TLS"), "{error}");
+}
+
+/// redis-rs reports only that the connection was closed.
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn announced_server_in_protected_mode_is_permanent_error() {
+    let Some(service) = Service::start(1, &[NAME_AND_IP]) else { return };
+    service.cluster.create_user(&["~*", "&*", "+@all"]);
+    // A real server accepts all loopback addresses in protected mode.
+    let reply = b"-DENIED Redis is running in protected mode\r\n";
+    service.proxies[0].set_upstream_port(crate::tls_stub::start(&service.certificates[0], reply));
+    for login in ["locks:secret@", ""] {
+        let node = service.open(&format!("{login}localhost:{}", service.seed_port()));
+        let error = immediate_error(node).await;
+        assert!(error.contains("in protected mode") && !error.contains("SETINFO"), "{error}");
+    }
 }
