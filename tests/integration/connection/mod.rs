@@ -8,6 +8,8 @@ mod diagnosis;
 mod half_open;
 mod health_check;
 mod lost_login;
+#[cfg(target_os = "linux")]
+mod namespace;
 mod nodes;
 #[cfg(target_os = "linux")]
 mod partition;

@@ -1,97 +1,18 @@
 //! A partition on the kernel's own TCP, which retransmits a lost acquire seconds later, even for a closed socket.
-//!
-//! Each test runs itself again in a new network namespace, and its server in another. A veth pair connects the two. This
-//! needs iproute2, and permission to create user and network namespaces. Without them, the tests are reported as skipped.
 
-use std::{
-    env, fs,
-    net::TcpStream,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
+use std::{env, fs, process::Command};
+
+use redlatch::{LockManager, Node, deadpool_redis::Config};
+
+use super::namespace::{
+    Network, SERVER_ADDRESS, SERVER_MAC, in_namespace, runtime, shell, test_name, url,
 };
+use crate::support::{LONG_TTL, eventually, millis};
 
-use redlatch::{
-    LockManager, Node,
-    deadpool_redis::{Config, redis},
-};
-use tempfile::TempDir;
-use tokio::runtime::{Builder, Runtime};
-
-use crate::support::{LONG_TTL, Server, eventually, millis};
-
-const IN_NAMESPACE: &str = "REDLATCH_TEST_IN_NAMESPACE";
-const CLIENT_ADDRESS: &str = "192.0.2.1";
-const SERVER_ADDRESS: &str = "192.0.2.2";
-const SERVER_MAC: &str = "02:00:00:00:00:02";
 /// The server's interface discards frames for this address.
 const UNUSED_MAC: &str = "02:00:00:00:00:03";
 /// After this many retransmissions, the next one is over 3 s away, which leaves time for a new connection.
 const RETRANSMISSIONS: u32 = 4;
-
-/// Runs `test` in a new network namespace.
-fn in_namespace(test: impl FnOnce(Network)) {
-    if env::var_os(IN_NAMESPACE).is_some() {
-        return test(Network::start());
-    }
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--net"]);
-        command
-    };
-    let probe = unshare().args(["ip", "link", "add", "type", "veth"]).output();
-    if !probe.is_ok_and(|output| output.status.success()) {
-        return Server::skip("it needs iproute2, and user and network namespaces");
-    }
-    let mut command = unshare();
-    command.arg(env::current_exe().unwrap()).args(["--exact", &test_name()]).env(IN_NAMESPACE, "1");
-    let output = command.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("test result: ok. 1 passed"), "{text}{output:?}");
-}
-
-fn test_name() -> String {
-    std::thread::current().name().unwrap().to_owned()
-}
-
-/// A server in a namespace of its own, and the link to it.
-struct Network {
-    server: Child,
-    socket: PathBuf,
-    _dir: TempDir,
-}
-
-impl Network {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("socket");
-        let mut command = Command::new("unshare");
-        command.arg("--net").arg(Server::binary().get_program());
-        command.args(["--save", "", "--protected-mode", "no", "--unixsocket"]).arg(&socket);
-        let server = command.current_dir(&dir).stdout(Stdio::null()).spawn().unwrap();
-        let network = Self { server, socket, _dir: dir };
-        let is_up = async || network.exists("k").is_ok();
-        runtime().block_on(eventually("the server replies", is_up));
-        let pid = network.server.id();
-        shell(&format!(
-            "ip link add client type veth peer name server address {SERVER_MAC} netns {pid}
-             ip address add {CLIENT_ADDRESS}/24 dev client
-             ip link set client up
-             nsenter --target {pid} --net ip address add {SERVER_ADDRESS}/24 dev server
-             nsenter --target {pid} --net ip link set server up"
-        ));
-        // A new link can lose its first frames, and a delayed handshake raises TCP's retransmission timeout. Connect once
-        // before the manager does, so that its connection reaches `RETRANSMISSIONS` within `MAX_WAIT`.
-        let is_reachable = async || TcpStream::connect((SERVER_ADDRESS, 6379)).is_ok();
-        runtime().block_on(eventually("the link is up", is_reachable));
-        network
-    }
-
-    /// Queries the server through its Unix socket, which the partition does not affect.
-    fn exists(&self, key: &str) -> redis::RedisResult<bool> {
-        let client = redis::Client::open(format!("redis+unix://{}", self.socket.display()))?;
-        redis::cmd("EXISTS").arg(key).query(&mut client.get_connection()?)
-    }
-}
 
 /// Makes one attempt on `k`, all of whose packets are lost. The partition lasts until [`heal`].
 async fn lose_attempt(node: Node) -> LockManager {
@@ -108,31 +29,12 @@ async fn lose_attempt(node: Node) -> LockManager {
     manager
 }
 
-impl Drop for Network {
-    fn drop(&mut self) {
-        self.server.kill().unwrap();
-        self.server.wait().unwrap();
-    }
-}
-
-fn shell(script: &str) {
-    assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
-}
-
 fn send_frames_to(mac: &str) {
     shell(&format!("ip neighbour replace {SERVER_ADDRESS} lladdr {mac} dev client"));
 }
 
 fn heal() {
     send_frames_to(SERVER_MAC);
-}
-
-fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-fn url() -> String {
-    format!("redis://{SERVER_ADDRESS}")
 }
 
 /// For each socket with unacknowledged commands, how often the kernel has retransmitted them.
