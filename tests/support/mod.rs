@@ -32,7 +32,7 @@ pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;
 pub(crate) use starvation::assert_no_manager_starves;
-pub(crate) use stub::{Stub, StubReply};
+pub(crate) use stub::{PROTECTED_MODE_REPLY, Stub, StubReply};
 pub(crate) use trace::{Record, Trace, set_thread_subscriber};
 pub(crate) use wait::{
     LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin,

@@ -3,8 +3,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::thread::spawn;
+
+/// The reply of a server in protected mode, padded to the 1,101 bytes of the longest real one (Redis 6.2). The cause comes
+/// last, so that a truncated reply lacks it.
+pub(crate) static PROTECTED_MODE_REPLY: LazyLock<String> =
+    LazyLock::new(|| format!("-DENIED {:.>1091}\r\n", " this stub is in protected mode"));
 
 /// Accepts connections until it is dropped, and replies to each command as its handler decides.
 #[derive(Debug)]

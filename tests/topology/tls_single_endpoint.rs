@@ -294,7 +294,7 @@ async fn announced_server_in_protected_mode_is_permanent_error() {
     let Some(service) = Service::start(1, &[NAME_AND_IP]) else { return };
     service.cluster.create_user(&["~*", "&*", "+@all"]);
     // A real server accepts all loopback addresses in protected mode.
-    let reply = b"-DENIED Redis is running in protected mode\r\n";
+    let reply = crate::support::PROTECTED_MODE_REPLY.as_bytes();
     service.proxies[0].set_upstream_port(crate::tls_stub::start(&service.certificates[0], reply));
     for login in ["locks:secret@", ""] {
         let node = service.open(&format!("{login}localhost:{}", service.seed_port()));

@@ -1,6 +1,6 @@
 //! Servers and proxies whose behaviour is easy to misdiagnose.
 
-use redlatch::LockManager;
+use redlatch::{LockGuard, LockManager};
 
 use crate::support::{Proxy, Server, secs, with_timeout};
 
@@ -36,6 +36,30 @@ async fn preflight_reports_unchecked_server_if_proxy_disconnects_on_info() {
     let unchecked = findings.find(|finding| finding.check() == "server-unchecked").unwrap();
     assert!(unchecked.problem().contains("connection was closed"), "{preflight}");
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+}
+
+/// A server accepts clients on loopback even in protected mode.
+#[cfg(target_os = "linux")]
+#[test]
+fn server_in_protected_mode_is_named_and_ends_wait() {
+    use redlatch::deadpool_redis::redis::cmd;
+
+    use super::namespace::{SERVER_ADDRESS, in_namespace, runtime};
+
+    in_namespace(|network| {
+        network.query::<()>(cmd("CONFIG").arg(&["SET", "protected-mode", "yes"])).unwrap();
+        for (login, options) in [("", ""), (":secret@", ""), ("ann:secret@", "/2?protocol=resp3")] {
+            let url = format!("redis://{login}{SERVER_ADDRESS}{options}");
+            let error = runtime().block_on(acquire_through_outages(&url)).unwrap_err();
+            assert!(error.to_string().contains("in protected mode"), "{url}: {error}");
+        }
+    });
+}
+
+/// Acquires a lock, and retries transient errors for longer than the test may take.
+async fn acquire_through_outages(url: &str) -> redlatch::Result<()> {
+    let builder = LockManager::single(url).node_timeout(secs(20)).outage_patience(secs(3600));
+    with_timeout(builder.build().unwrap().lock("k").acquire()).await.map(LockGuard::forget)
 }
 
 #[cfg(feature = "tls-rustls")]

@@ -79,10 +79,17 @@ impl Network {
         network
     }
 
-    /// Queries the server through its Unix socket, which the partition does not affect.
     pub(super) fn exists(&self, key: &str) -> redis::RedisResult<bool> {
+        self.query(redis::cmd("EXISTS").arg(key))
+    }
+
+    /// Queries the server through its Unix socket, which neither a partition nor protected mode affects.
+    pub(super) fn query<T: redis::FromRedisValue>(
+        &self,
+        command: &redis::Cmd,
+    ) -> redis::RedisResult<T> {
         let client = redis::Client::open(format!("redis+unix://{}", self.socket.display()))?;
-        redis::cmd("EXISTS").arg(key).query(&mut client.get_connection()?)
+        command.query(&mut client.get_connection()?)
     }
 }
 

@@ -8,7 +8,9 @@ use std::thread::spawn;
 
 use redlatch::{Error, LockManager, LockManagerBuilder, Retry};
 
-use crate::support::{LONG_TTL, Proxy, Server, error_messages, millis, secs, with_timeout};
+use crate::support::{
+    LONG_TTL, PROTECTED_MODE_REPLY, Proxy, Server, error_messages, millis, secs, with_timeout,
+};
 
 /// Generates the same set of tests for each fault, with the fault on some or all of the nodes.
 macro_rules! each_fault {
@@ -75,6 +77,7 @@ each_fault!(
     read_only_replica,
     server_out_of_memory,
     failed_rdb_save,
+    failed_rdb_save_during_auth,
     server_loading_dataset,
     server_busy_with_script,
     cluster_down,
@@ -85,6 +88,7 @@ each_fault!(
     counter_of_wrong_type,
     non_numeric_counter,
     counter_out_of_range,
+    protected_mode,
     port_closes_connection,
     http_server_on_port,
 );
@@ -340,6 +344,15 @@ fn failed_rdb_save(n: usize) -> Faulty {
     }
 }
 
+/// The server rejects the password, and replies to the probe with a `MISCONF` error of several hundred bytes.
+fn failed_rdb_save_during_auth(n: usize) -> Faulty {
+    // These are the last words of the reply.
+    Faulty::servers(n, "details about the RDB error", |server| {
+        server.force_save_failure();
+        server.url().replace("redis://", "redis://:hunter2@")
+    })
+}
+
 fn server_loading_dataset(n: usize) -> Faulty {
     let error = "LOADING Redis is loading the dataset in memory";
     Faulty::rejecting_scripts(n, "loading the dataset", error)
@@ -382,12 +395,7 @@ fn scripting_disabled(n: usize) -> Faulty {
 }
 
 fn protected_mode(n: u16) -> Faulty {
-    Faulty::addresses(n, "in protected mode", |_| {
-        listener(
-            b"-DENIED Redis is running in protected mode because protected mode is enabled and no \
-              password is set for the default user.\r\n",
-        )
-    })
+    Faulty::addresses(n, "in protected mode", |_| listener(PROTECTED_MODE_REPLY.as_bytes()))
 }
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
