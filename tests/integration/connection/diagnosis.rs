@@ -56,6 +56,30 @@ fn server_in_protected_mode_is_named_and_ends_wait() {
     });
 }
 
+#[tokio::test]
+async fn wrong_password_is_named_if_default_user_may_not_ping() {
+    let server = server_with_restricted_default_user();
+    let url = format!("redis://ann:wrong@{}", server.name());
+    let error = acquire_through_outages(&url).await.unwrap_err();
+    assert!(error.to_string().contains("WRONGPASS"), "{error}");
+}
+
+#[tokio::test]
+async fn dropped_connect_is_retried_if_default_user_may_not_ping() {
+    let server = server_with_restricted_default_user();
+    let proxy = Proxy::start(&server);
+    proxy.reject_connections(0, 1);
+    acquire_through_outages(&format!("redis://ann:right@{}", proxy.address())).await.unwrap();
+}
+
+/// Starts a server that replies to an anonymous `PING` with `NOPERM`. The user `ann` has the password `right`.
+fn server_with_restricted_default_user() -> Server {
+    let server = Server::start();
+    server.create_user("ann", "right", &["~*", "&*", "+@all"]);
+    server.command(&["ACL", "SETUSER", "default", "on", "nopass", "-@all"]);
+    server
+}
+
 /// Acquires a lock, and retries transient errors for longer than the test may take.
 async fn acquire_through_outages(url: &str) -> redlatch::Result<()> {
     let builder = LockManager::single(url).node_timeout(secs(20)).outage_patience(secs(3600));
