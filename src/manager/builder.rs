@@ -176,8 +176,8 @@ impl LockManagerBuilder {
     /// [`max_retries`](crate::Retry::max_retries), the attempts within a delay do not begin an outage.
     ///
     /// Refused connections, timeouts, and servers that are loading, read-only, without a master or out of memory count
-    /// as outages. Waiting does not fix a wrong password, database or certificate, a missing ACL permission, protected
-    /// mode, an unknown command or a key of another type: if these prevent a majority, the acquire fails at once.
+    /// as outages. Waiting does not fix a wrong password, database or certificate, a missing ACL permission, an unknown
+    /// command or a key of another type: if these prevent a majority, the acquire fails at once.
     ///
     /// ```
     /// # use std::time::Duration;
