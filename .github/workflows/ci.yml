@@ -43,7 +43,7 @@ jobs:
           ./scripts/test
 
   root:
-    name: Stopping a job and partitions, as root
+    name: Stopping a job, partitions and protected mode, as root
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
@@ -60,7 +60,7 @@ jobs:
           touch "$REDLATCH_TEST_SKIPPED"
           chmod o+x "$HOME" # in a user namespace, root has no special rights to the files of other users
           cargo test --features "$FEATURES" --test cli -- daemons:: descendants:: signals:: terminal::
-          cargo test --features "$FEATURES" --test integration -- connection::partition::
+          cargo test --features "$FEATURES" --test integration -- connection::partition:: server_in_protected_mode
           # A skipped test fails the job. Keep this last, because `set -e` ignores a negated command.
           ! grep . "$REDLATCH_TEST_SKIPPED"
 
