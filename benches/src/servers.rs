@@ -36,7 +36,7 @@ impl Server {
         let file = self.process.path("tls.pem");
         std::fs::write(&file, certificate::pem()?)?;
         let path = file.to_string_lossy();
-        let port = next_port().to_string();
+        let port = next_port().0.to_string();
         let mut connection = redis::Client::open(self.url())?.get_connection()?;
         for setting in [
             ("tls-cert-file", &*path),

@@ -6,7 +6,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::support::shared_process::{in_own_process, uninterrupted};
-use crate::support::{Monitor, Proxy, Server, Trace, eventually, poll_times};
+use crate::support::{Monitor, Proxy, Server, Trace, eventually, poll_times, reserve_port};
 
 #[test]
 fn started_server_replies_and_is_empty() {
@@ -28,6 +28,13 @@ fn start_many_uses_distinct_ports() {
     ports.sort_unstable();
     ports.dedup();
     assert_eq!(ports.len(), 5);
+}
+
+#[test]
+fn port_of_killed_server_is_not_given_to_another() {
+    let server = Server::start();
+    server.kill();
+    assert!(reserve_port(server.port()).is_err());
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -26,6 +26,7 @@ const LOG_FILE: &str = "log";
 pub(crate) struct ServerProcess {
     program: fn() -> Command,
     port: u16,
+    _reservation: UdpSocket,
     args: Vec<String>,
     dir: TempDir,
     child: Mutex<Child>,
@@ -42,12 +43,13 @@ impl ServerProcess {
         let deadline = Instant::now() + START_TIMEOUT;
         // Another process can take the port before the server binds it.
         while Instant::now() < deadline {
-            let port = next_port();
+            let (port, reservation) = next_port();
             let tls_port = tls_port(port).to_string();
             let fill = |arg: &&str| arg.replace("{dir}", &home).replace("{tls port}", &tls_port);
             let args: Vec<String> = args.iter().map(fill).collect();
             if let Some(child) = launch(program(), port, &args, dir.path())? {
-                return Ok(Self { program, port, args, dir, child: Mutex::new(child) });
+                let child = Mutex::new(child);
+                return Ok(Self { program, port, _reservation: reservation, args, dir, child });
             }
         }
         Err(io::Error::other(format!("redis-server did not start: {}", read_log(dir.path()))))
@@ -117,8 +119,8 @@ pub(crate) const fn tls_port(port: u16) -> u16 {
     port + 22_000
 }
 
-/// The next free port: below the ephemeral range, and from a different starting point in each process.
-pub(crate) fn next_port() -> u16 {
+/// Reserves the next free port: below the ephemeral range, and from a different starting point in each process.
+pub(crate) fn next_port() -> (u16, UdpSocket) {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
@@ -126,11 +128,19 @@ pub(crate) fn next_port() -> u16 {
         let step = u64::from(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = 10_000 + (seed + step) % 22_000;
         let port = u16::try_from(port).expect("ports fit");
-        match TcpListener::bind(("127.0.0.1", port)) {
-            Ok(_) => return port,
+        match reserve_port(port) {
+            Ok(reservation) => return (port, reservation),
             Err(error) => assert!(Instant::now() < deadline, "cannot bind any port: {error}"),
         }
     }
+}
+
+/// Reserves a free TCP port among all test processes, by binding the UDP port with the same number. Otherwise another
+/// test's server could take the port of a killed one, and reply in its place.
+pub(crate) fn reserve_port(port: u16) -> io::Result<UdpSocket> {
+    let reservation = UdpSocket::bind(("127.0.0.1", port))?;
+    TcpListener::bind(("127.0.0.1", port))?;
+    Ok(reservation)
 }
 
 /// Opens a blocking connection. The timeout applies to connecting and to each reply.
