@@ -38,7 +38,7 @@ async fn preflight_reports_unchecked_server_if_proxy_disconnects_on_info() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// A server accepts clients on loopback even in protected mode.
+/// This needs a network namespace, because a server accepts clients on loopback even in protected mode.
 #[cfg(target_os = "linux")]
 #[test]
 fn server_in_protected_mode_is_named_and_ends_wait() {

@@ -73,7 +73,7 @@ impl Network {
              nsenter --target {pid} --net ip link set server up"
         ));
         // A new link can lose its first frames, and a delayed handshake raises TCP's retransmission timeout. Connect once
-        // before the manager does, so that its connection reaches `RETRANSMISSIONS` within `MAX_WAIT`.
+        // before the manager does, so that its connection reaches `partition::RETRANSMISSIONS` within `MAX_WAIT`.
         let is_reachable = async || TcpStream::connect((SERVER_ADDRESS, 6379)).is_ok();
         runtime().block_on(eventually("the link is up", is_reachable));
         network
