@@ -55,7 +55,7 @@ const D9736FED: Version = Version {
     touch: concat!(script!("e6ccb6a", "holder"), script!("d9736fed", "touch")),
     ..E6CCB6A
 };
-/// 8dbbd52f has the same scripts.
+/// 8dbbd52f and c0e6b1c1 have the same scripts.
 const B8F4A12B: Version = Version {
     acquire: concat!(script!("e6ccb6a", "turn", "holder"), script!("b8f4a12b", "acquire")),
     ..D9736FED
