@@ -1,12 +1,15 @@
 //! Tests of the test harness in `tests/support`.
 
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::support::shared_process::{in_own_process, uninterrupted};
-use crate::support::{Monitor, Proxy, Server, Trace, eventually, poll_times, reserve_port};
+use crate::support::{
+    Monitor, Proxy, Server, ServerProcess, Trace, eventually, poll_times, reserve_port,
+};
 
 #[test]
 fn started_server_replies_and_is_empty() {
@@ -43,6 +46,37 @@ fn restarted_server_keeps_port_and_loses_keys() {
     server.command(&["SET", "k", "v"]);
     server.restart();
     assert_eq!(server.get("k"), None);
+}
+
+#[test]
+fn cluster_node_starts_and_restarts_if_server_refuses_unprotected_bus() {
+    const REFUSE_UNPROTECTED_BUS: &str = r#"
+        case "$*" in
+            *"--cluster-bus-port-protected-mode no"*) ;;
+            *"--cluster-enabled yes"*)
+                echo "cluster-bus-port-protected-mode is enabled but tls-cluster is disabled" >&2
+                exit 1 ;;
+        esac"#;
+    let program = || server_after_script(REFUSE_UNPROTECTED_BUS);
+    let server = ServerProcess::start(program, &["--cluster-enabled", "yes"]).unwrap();
+    server.restart().unwrap();
+}
+
+#[test]
+fn cluster_node_starts_after_port_conflict_if_server_rejects_bus_option() {
+    const FAIL_ONCE_AND_REJECT_OPTION: &str = r#"
+        case "$*" in *--cluster-bus-port-protected-mode*)
+            echo ">>> 'cluster-bus-port-protected-mode \"no\"'" >&2
+            echo "Bad directive or wrong number of arguments" >&2
+            exit 1
+        esac
+        if [ ! -e failed ]; then
+            echo "bind: Address already in use" | tee failed
+            exit 1
+        fi"#;
+    let program = || server_after_script(FAIL_ONCE_AND_REJECT_OPTION);
+    let server = ServerProcess::start(program, &["--cluster-enabled", "yes"]).unwrap();
+    assert!(server.path("failed").exists());
 }
 
 #[test]
@@ -128,9 +162,25 @@ fn query_is_not_interrupted_by_exit_of_child_process() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
         let _handler = runtime.block_on(async { signal(SignalKind::child()) }).unwrap();
         let server = Server::start();
-        let mut child = std::process::Command::new("sleep").arg("0.2").spawn().unwrap();
+        let mut child = Command::new("sleep").arg("0.2").spawn().unwrap();
         let reply = server.try_query::<Option<String>>(&["BLPOP", "empty", "1"]);
         child.wait().unwrap();
         assert_eq!(reply, Ok(None));
     });
+}
+
+/// Runs `script` on the server's arguments, and then the real server. That gets no cluster options, because the ones
+/// that it requires and accepts depend on its version.
+fn server_after_script(script: &str) -> Command {
+    const EXEC_WITHOUT_CLUSTER_OPTIONS: &str = r#"
+        for argument; do
+            shift
+            case $argument in --*) option=$argument ;; esac
+            case $option in --cluster-*) ;; *) set -- "$@" "$argument" ;; esac
+        done
+        exec "$0" "$@""#;
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(format!("{script}{EXEC_WITHOUT_CLUSTER_OPTIONS}"));
+    command.arg(Server::binary().get_program());
+    command
 }

@@ -31,7 +31,7 @@ pub(crate) use notices::{
 pub(crate) use proxy::Proxy;
 pub(crate) use rng::Rng;
 pub(crate) use server::Server;
-pub(crate) use server_process::reserve_port;
+pub(crate) use server_process::{ServerProcess, reserve_port};
 pub(crate) use starvation::assert_no_manager_starves;
 pub(crate) use stub::{PROTECTED_MODE_REPLY, Stub, StubReply};
 pub(crate) use trace::{Record, Trace, set_thread_subscriber};

@@ -21,6 +21,10 @@ pub(crate) const SENTINEL: &str = "--sentinel";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_FILE: &str = "log";
 
+/// Redis 8.12 starts a cluster node without TLS only if this option is `no`, which is safe on loopback. Valkey and older
+/// versions reject the option, so it is passed only after a failed start whose output names it.
+const BUS_PROTECTION: &str = "cluster-bus-port-protected-mode";
+
 /// A server on a free loopback port, in a temporary directory, without persistence. It is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
@@ -41,16 +45,21 @@ impl ServerProcess {
         let dir = tempfile::tempdir()?;
         let home = dir.path().display().to_string();
         let deadline = Instant::now() + START_TIMEOUT;
+        let mut refused_unprotected_bus = false;
         // Another process can take the port before the server binds it.
         while Instant::now() < deadline {
             let (port, reservation) = next_port();
             let tls_port = tls_port(port).to_string();
             let fill = |arg: &&str| arg.replace("{dir}", &home).replace("{tls port}", &tls_port);
-            let args: Vec<String> = args.iter().map(fill).collect();
+            let mut args: Vec<String> = args.iter().map(fill).collect();
+            if refused_unprotected_bus {
+                args.extend([format!("--{BUS_PROTECTION}"), "no".to_owned()]);
+            }
             if let Some(child) = launch(program(), port, &args, dir.path())? {
                 let child = Mutex::new(child);
                 return Ok(Self { program, port, _reservation: reservation, args, dir, child });
             }
+            refused_unprotected_bus |= read_log(dir.path()).contains(BUS_PROTECTION);
         }
         Err(io::Error::other(format!("redis-server did not start: {}", read_log(dir.path()))))
     }

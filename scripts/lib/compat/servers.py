@@ -1,5 +1,5 @@
 """Servers and processes of a check: on free loopback ports, and ended by their ids with the check."""
-import atexit, os, shutil, signal, socket, subprocess, sys, tempfile, time
+import atexit, os, pathlib, shutil, signal, socket, subprocess, sys, tempfile, time
 
 ROOT = tempfile.mkdtemp(prefix="redlatch-compat-")
 CHILDREN = []
@@ -49,12 +49,15 @@ def redis(port, *words):
 
 def server(*args):
     """Starts a server, and returns its port."""
+    extra_args = []
     for _ in range(20):
         with bound() as held:
             port = port_of(held)
         home = tempfile.mkdtemp(dir=ROOT)
         words = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir", home]
-        child = spawn(words + list(args), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        log = pathlib.Path(home, "log")
+        with log.open("wb") as output:
+            child = spawn([*words, *args, *extra_args], stdout=output, stderr=output)
         # It ends if somebody else has taken the port meanwhile.
         while child.poll() is None:
             try:
@@ -62,6 +65,10 @@ def server(*args):
                     return port
             except OSError:
                 time.sleep(0.02)
+        # Redis 8.12 starts a cluster node without TLS only with this option, which is safe on loopback. Valkey and older
+        # versions reject the option, so pass it only after a failed start whose output names it.
+        if b"cluster-bus-port-protected-mode" in log.read_bytes():
+            extra_args = ["--cluster-bus-port-protected-mode", "no"]
     sys.exit("no redis-server came up")
 
 
