@@ -325,9 +325,11 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, `work` is dropped too, and the lock is released in the background. Threads and tasks
-    /// that `work` has spawned go on without the lock. So does a child process, even one that `work` awaits, unless it
-    /// has tokio's `kill_on_drop(true)`. That kills only the child itself, and not its descendants.
+    /// If the future is dropped, `work` is dropped too, and the lock is released in the background. A write or commit
+    /// that `work` has already sent can take effect after the release.
+    ///
+    /// Threads and tasks that `work` has spawned go on without the lock. So does a child process, even one that `work`
+    /// awaits, unless it has tokio's `kill_on_drop(true)`. That kills only the child itself, and not its descendants.
     ///
     /// # Errors
     ///
