@@ -21,8 +21,8 @@ pub(crate) const SENTINEL: &str = "--sentinel";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_FILE: &str = "log";
 
-/// Redis 8.12 starts a cluster node without TLS only if this option is `no`, which is safe on loopback. Valkey and older
-/// versions reject the option, so it is passed only after a failed start whose output names it.
+/// Redis 8.12 starts a cluster node without TLS only if this option is `no`, which is safe on loopback. Valkey and most
+/// older Redis versions reject the option, so it is passed only after a failed start whose output names it.
 const BUS_PROTECTION: &str = "cluster-bus-port-protected-mode";
 
 /// A server on a free loopback port, in a temporary directory, without persistence. It is killed when dropped.

@@ -65,8 +65,8 @@ def server(*args):
                     return port
             except OSError:
                 time.sleep(0.02)
-        # Redis 8.12 starts a cluster node without TLS only with this option, which is safe on loopback. Valkey and older
-        # versions reject the option, so pass it only after a failed start whose output names it.
+        # Redis 8.12 starts a cluster node without TLS only with this option, which is safe on loopback. Valkey and most
+        # older Redis versions reject the option, so pass it only after a failed start whose output names it.
         if b"cluster-bus-port-protected-mode" in log.read_bytes():
             extra_args = ["--cluster-bus-port-protected-mode", "no"]
     sys.exit("no redis-server came up")
