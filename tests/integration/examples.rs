@@ -93,12 +93,13 @@ async fn run(name: &str, servers: &[Server]) -> String {
     out.into_owned()
 }
 
-/// Returns `target/PROFILE/examples/NAME`, where cargo puts the example, next to this test's `deps` directory.
+/// Returns `target/PROFILE/examples/NAME`, where cargo puts the example.
 fn binary(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("the test's own path is known");
-    let target = test.ancestors().nth(2).expect("the test binary is in target/PROFILE/deps");
+    // Cargo sets this variable even if it does not build the command. The test's own path would not work, because it depends on
+    // cargo's version and on `build.build-dir`.
+    let command = PathBuf::from(env!("CARGO_BIN_EXE_redlatch"));
     let file = format!("{name}{}", std::env::consts::EXE_SUFFIX);
-    let path = target.join("examples").join(file);
+    let path = command.with_file_name("examples").join(file);
     assert!(path.is_file(), "the example is not built: run `cargo build --examples` first");
     path
 }
