@@ -132,7 +132,7 @@ fn decode_key_state(fields: &[Value]) -> Option<Response> {
     };
     let value = OwnerToken::from_stored(decode_bytes(value)?);
     Some(Response::Inspected(KeyState {
-        value: Some(value).filter(|_| *pttl != NO_SUCH_KEY),
+        value: (*pttl != NO_SUCH_KEY).then_some(value),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
         token: decode_number(token)?,
         attempt_id: AttemptId::parse(std::str::from_utf8(decode_bytes(id)?).ok()?)?,

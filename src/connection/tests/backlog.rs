@@ -90,7 +90,7 @@ async fn callers_in_backlog_fail_when_server_hangs_or_disconnects() {
     for is_disconnected in [false, true] {
         let (connection, server) = connection(32);
         let mut calls: Vec<_> = (0..=MAX_IN_FLIGHT).map(|key| get(&connection, &[key])).collect();
-        let _server = Some(server).filter(|_| !is_disconnected);
+        let _server = (!is_disconnected).then_some(server);
         let failure = timeout(2 * NODE_TIMEOUT, calls.pop().unwrap()).await.unwrap().unwrap_err();
         assert_eq!(matches!(failure, Failure::TimedOut(_)), !is_disconnected, "{failure}");
     }

@@ -32,7 +32,7 @@ pub(super) async fn acquire(
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
         guard = Box::pin(acquire_request(run, &request, manager, options)) => guard?,
         done = progress.run(|holder| blocking_done_mark(run, holder)) => {
-            return Err(NotAcquired::MarkedDone(done));
+            return Err(NotAcquired::MarkedDone(Box::new(done)));
         }
     };
     let owner = run.job_args.holder();

@@ -76,7 +76,7 @@ pub(super) async fn run(
         }
         Err(NotAcquired::MarkedDone(holder)) => {
             let message = already_done_message(&run.key, &holder);
-            reporter.emit(&Event::NotAcquired { key: run.key, holding: holder, message });
+            reporter.emit(&Event::NotAcquired { key: run.key, holding: *holder, message });
             run.conflict_exit_code
         }
         Err(NotAcquired::Done { retry_after }) => report_done(&run, retry_after, reporter),

@@ -16,7 +16,7 @@ pub(super) enum NotAcquired {
         holder: Option<String>,
     },
     /// Without `--once`: the key holds a done mark.
-    MarkedDone(HolderInfo),
+    MarkedDone(Box<HolderInfo>),
     /// With `--once`: the command has already succeeded, and the done mark expires after `retry_after`.
     Done {
         retry_after: Option<Duration>,
