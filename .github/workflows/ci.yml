@@ -21,9 +21,12 @@ jobs:
     name: Every check
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    # A fixed version, so that a new lint does not fail an unrelated change. The nightly job `newest-dependencies` shows new lints.
+    env:
+      RUSTUP_TOOLCHAIN: "1.95.0" # overrides rust-toolchain.toml; must be identical to the name below and in CONTRIBUTING.md
     steps:
       - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: dtolnay/rust-toolchain@1.95.0
         with: { components: "rustfmt, clippy" }
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
