@@ -57,7 +57,8 @@ jobs:
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - name: The tests that need root or user namespaces
         env:
-          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo -E
+          # The variables are listed because sudo-rs ignores -E.
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo --preserve-env=REDLATCH_TEST_SKIPPED,RUST_TEST_THREADS
           REDLATCH_TEST_SKIPPED: ${{ runner.temp }}/skipped
         run: |
           touch "$REDLATCH_TEST_SKIPPED"
