@@ -1,4 +1,7 @@
 //! Tests the parts of the manual that need axum or SQLite, and therefore cannot be doctests of redlatch.
+//!
+//! As a reader would, the tests replace each statement's literal key with the next parameter, and bind by position. SQLite
+//! numbers `$1` and `$2` in the order in which they first appear, not by their digits.
 
 use rusqlite::{Connection, params};
 
@@ -7,6 +10,8 @@ const RECIPES: &str = include_str!("../../../docs/recipes.md");
 
 /// As large as real tokens.
 const TOKEN: i64 = 1_800_000_000_000_000;
+
+const CREATE_FENCES: &str = "CREATE TABLE fences (key TEXT PRIMARY KEY, token BIGINT NOT NULL);";
 
 #[test]
 fn web_handler_recipe_is_code_of_web_service() {
@@ -30,8 +35,10 @@ fn fenced_upsert_refuses_only_lower_token() {
 #[test]
 fn fence_row_refuses_only_lower_token() {
     let db = database();
-    let write = |token: i64| db.execute(fenced_statements()[2], [token]).unwrap();
+    let statement = fenced_statements()[2].replace("'reports'", "$2");
+    let write = |token: i64| db.execute(&statement, params![token, "report:7"]).unwrap();
     assert_eq!([TOKEN, TOKEN, TOKEN + 1, TOKEN].map(write), [1, 1, 1, 0]);
+    assert!(statement.contains(CREATE_FENCES), "the page does not define the tested table");
 }
 
 #[test]
@@ -64,12 +71,14 @@ fn payment_with_recorded_result_is_not_changed_or_started_again() {
 fn set_order_state(db: &Connection, state: &str, token: i64) -> bool {
     let assignment = format!("SET state = '{state}'");
     let statement = code_block(RECIPES, "sql").split(";\n").find(|sql| sql.contains(&assignment));
-    db.execute(statement.expect("a statement sets this state"), [token]).unwrap() == 1
+    let statement = statement.expect("a statement sets this state").replace("id = 42", "id = $2");
+    db.execute(&statement, params![token, 42]).unwrap() == 1
 }
 
-/// Binds by position. SQLite numbers `$1` and `$2` in the order in which they first appear, not by their digits.
 fn assert_report_is_fenced(db: &Connection, statement: &str) {
-    let write = |token: i64, body: &str| db.execute(statement, params![token, body]).unwrap();
+    let statement = statement.replace("'q3'", "$3");
+    let write =
+        |token: i64, body: &str| db.execute(&statement, params![token, body, "q3"]).unwrap();
     assert_eq!(write(TOKEN, "first"), 1);
     assert_eq!(write(TOKEN, "first, again"), 1);
     assert_eq!(write(TOKEN + 1, "second"), 1);
@@ -86,10 +95,10 @@ fn fenced_statements() -> [&'static str; 3] {
 fn database() -> Connection {
     let db = Connection::open_in_memory().unwrap();
     let tables = "CREATE TABLE reports (id TEXT PRIMARY KEY, token BIGINT NOT NULL, body TEXT);
-        CREATE TABLE fences (key TEXT PRIMARY KEY, token BIGINT NOT NULL);
         CREATE TABLE orders (id INT PRIMARY KEY, state TEXT, fencing_token BIGINT NOT NULL);
         INSERT INTO orders VALUES (42, 'open', 0);";
     db.execute_batch(tables).unwrap();
+    db.execute_batch(CREATE_FENCES).unwrap();
     db
 }
 
