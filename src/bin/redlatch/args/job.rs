@@ -121,10 +121,10 @@ pub(crate) struct Run {
     /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the --once
     /// time of the run that set it. A skipped run warns if the mark has over 5s more time left than its own --once.
     ///
-    /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use at most the interval
-    /// minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job. redlatch
-    /// warns if it skips a run with less than a tenth of the time left. If a host crashes just after the command
-    /// succeeds, the command can run twice.
+    /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use less than the shortest
+    /// interval minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job.
+    /// A day can have only 23 hours. redlatch warns if it skips a run with less than a tenth of the time left. If a host
+    /// crashes just after the command succeeds, the command can run twice.
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
     pub(crate) once: Option<Duration>,
 
