@@ -1,6 +1,6 @@
 //! Fencing in SQL: the statement that writes also checks the fencing token.
 //!
-//! It uses SQLite, so that it runs anywhere. The statement also works in PostgreSQL.
+//! It uses SQLite, so that it runs anywhere. In PostgreSQL, the statement needs `$1` and `$2` instead of `?1` and `?2`.
 //!
 //! ```text
 //! cargo run --example fencing_sql

@@ -1,6 +1,7 @@
 //! A leader whose writes carry its term, so that the table rejects a delayed write of a former leader.
 //!
-//! SQLite stands in for the database, so that it runs anywhere; the statement is the same in PostgreSQL.
+//! SQLite stands in for the database, so that it runs anywhere. In PostgreSQL, the statement needs `$1` and `$2`
+//! instead of `?1` and `?2`.
 //!
 //! ```text
 //! cargo run --example leader
