@@ -123,8 +123,8 @@ pub(crate) struct Run {
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use less than the shortest
     /// interval minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job.
-    /// A day can have only 23 hours. redlatch warns if it skips a run with less than a tenth of the time left. If a host
-    /// crashes just after the command succeeds, the command can run twice.
+    /// The day on which summer time begins has only 23 hours. redlatch warns if it skips a run with less than a tenth of
+    /// the time left. If a host crashes just after the command succeeds, the command can run twice.
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "min_hold")]
     pub(crate) once: Option<Duration>,
 
