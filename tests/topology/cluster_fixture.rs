@@ -30,7 +30,13 @@ impl Cluster {
     pub(crate) fn with_replicas(n: usize) -> Self {
         let fast_failover = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];
         let cluster = Self::start(n, n, &fast_failover);
-        let (masters, replicas) = cluster.servers.split_at(n);
+        cluster.start_replication(n);
+        cluster
+    }
+
+    /// Makes the servers after the first `masters` replicate those, in the same order.
+    pub(crate) fn start_replication(&self, masters: usize) {
+        let (masters, replicas) = self.servers.split_at(masters);
         for (master, replica) in masters.iter().zip(replicas) {
             replica.command(&["CLUSTER", "REPLICATE", &node_id(master)]);
         }
@@ -40,12 +46,9 @@ impl Cluster {
         // A replica can only be promoted once all servers have discovered it.
         let sees_all_replicas = |server: &Server| {
             let nodes: String = server.query(&["CLUSTER", "NODES"]);
-            nodes.lines().filter(|node| node.contains("slave")).count() == n
+            nodes.lines().filter(|node| node.contains("slave")).count() == replicas.len()
         };
-        wait_until("all servers list the replicas", || {
-            cluster.servers.iter().all(sees_all_replicas)
-        });
-        cluster
+        wait_until("all servers list the replicas", || self.servers.iter().all(sees_all_replicas));
     }
 
     /// Starts `n` masters that share the slots, and one more that has none.
@@ -88,10 +91,13 @@ impl Cluster {
             server.command(&add);
         }
         let is_tls = extra_args[0].contains(&"--tls-cluster");
-        for server in &servers[1..] {
+        // Every pair is introduced, because gossip can take half a minute to connect a large cluster.
+        for (index, server) in servers.iter().enumerate().skip(1) {
             let name = if is_tls { tls_address(server) } else { server.name() };
             let (host, port) = name.split_once(':').expect("a name has a port");
-            servers[0].command(&["CLUSTER", "MEET", host, port]);
+            for earlier in &servers[..index] {
+                earlier.command(&["CLUSTER", "MEET", host, port]);
+            }
         }
         let cluster = Self { servers };
         wait_until("the cluster has converged", || cluster.is_converged());
