@@ -3,8 +3,9 @@
 //! With rustls, redis-rs 1.8.4 and later cache the store for the whole process. Native connections have a cache of
 //! their own, in `tls`.
 //!
-//! For clusters and Sentinel pools, redis-rs hides certificate errors, so each connect clears the cache. A cluster pool
-//! reconnects to its servers by itself, so a new CA is only certain to apply once its whole connection is replaced.
+//! For clusters and Sentinel pools, redis-rs hides certificate errors, so each new connection clears the cache. The reconnects
+//! within a cluster connection clear it at most once in 500 ms. A cluster pool has no hook for these reconnects, so a new CA is
+//! only certain to apply once its whole connection is replaced.
 
 use redis::RedisResult;
 
