@@ -49,7 +49,7 @@ impl ClaimCommand {
             return;
         }
         let outcome = completion.into_outcome(command, context, connection_id);
-        // The cluster client resends a command by itself, so this grant may have run after the claim's release.
+        // On a cluster, a command may be resent, so this grant may have run after the claim's release.
         let may_follow_release = !connection_id.is_single_server
             && command.may_grant()
             && matches!(
@@ -79,8 +79,8 @@ impl Completion<'_> {
                 let value = reply.as_ref().map_err(Failure::clone);
                 match value.and_then(|value| Ok(decode(command, value)?)) {
                     Ok(response) => Outcome::Replied(response),
-                    // An error proves that the command had no effect only on a single server. The cluster client
-                    // retries by itself, and an earlier try may have been applied.
+                    // An error proves that the command had no effect only on a single server. On a cluster, redis-rs and
+                    // the transport resend commands, and an earlier try may have been applied.
                     Err(failure) if connection_id.is_single_server && failure.was_not_applied() => {
                         Outcome::NotApplied(context.error(failure))
                     }
@@ -100,8 +100,8 @@ impl Completion<'_> {
     }
 }
 
-/// Whether a command with this turn key repeats one that the server may have executed. The cluster client retries by
-/// itself, and the driver cancels those retries without waiting for the last reply.
+/// Whether a command with this turn key repeats one that the server may have executed. On a cluster, redis-rs and the
+/// transport resend commands, and the driver cancels those resends without waiting for the last reply.
 pub(super) const fn may_have_run_before(turn_key: TurnKey, connection_id: ConnectionId) -> bool {
     !connection_id.is_single_server && matches!(turn_key, TurnKey::Rejected(_))
 }

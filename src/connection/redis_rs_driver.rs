@@ -204,6 +204,7 @@ impl RedisRsDriver {
             {
                 self.activity.record_use(key.clone());
             }
+            let may_send = request.may_send_check();
             let mut transport = self.transport.clone();
             // Without `unconstrained`, a driver that has exhausted its tokio budget would get `Pending` before the
             // command is enqueued, and a later command could overtake it.
@@ -215,10 +216,11 @@ impl RedisRsDriver {
                             cmds,
                             key.lock_name(),
                             node_timeout,
+                            &may_send,
                         ))
                         .await
                     }
-                    (None, None) => transport.send(cmds).await,
+                    (None, None) => transport.send(cmds, &may_send).await,
                 };
                 let replies = replies.map_err(Failure::from).map(|replies| {
                     replies.into_iter().map(|reply| reply.map_err(Failure::from)).collect()

@@ -170,6 +170,15 @@ impl OutgoingRequest {
         }
     }
 
+    /// Returns a function that repeats [`ClaimCommand::may_send`] without access to the queue. It allows every query.
+    pub(super) fn may_send_check(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        let claim_cmd = match self {
+            Self::Command(claim_cmd) => Some(claim_cmd.clone()),
+            Self::Query(_) => None,
+        };
+        move || claim_cmd.as_ref().is_none_or(ClaimCommand::may_send)
+    }
+
     /// Whether `replies` can belong to this request (safety rule 11).
     ///
     /// Error replies carry no request ID and always match. That is safe because an error never counts as a grant.

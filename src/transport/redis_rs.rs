@@ -12,6 +12,8 @@
 //! - A cluster client sends a command up to 7 times (a pool's: 17), on its own schedule. So the acquire script accepts its
 //!   own grant, and the release script recognises its own deletion by the `x` in the fence, or by a space for a random
 //!   owner token.
+//! - A cluster client finds a closed socket only by using it, and then tries the next server without a delay. If many sockets
+//!   are closed, its tries are used up before the first reconnect has ended. So the crate resends the command (`send_to_cluster`).
 //! - A cluster client from a URL fails a call with a timeout after 7 tries of two node timeouts each. It keeps the socket
 //!   unless it refreshes its slots, and the kernel may still deliver the command. So the crate keeps the connection open
 //!   (`Retention` in `connection/pipeline.rs`).
@@ -22,6 +24,8 @@
 //! - A cluster connection opens even if none of the announced addresses is reachable, and then retries them without end.
 //!   A new one must therefore answer a `PING` without connecting anywhere else, and later connects are rate-limited
 //!   (`GatedResolver` in `cluster.rs`).
+//! - While a server has no connection, each command that is redirected to it connects by itself. So does the slot refresh, which
+//!   discards those connections even if its own connect fails. The rate limit therefore allows a burst (`MAX_SAVED_CONNECTS`).
 //! - A cluster client reconnects to a failed server without end, because `max_connection_attempts` is left unset on purpose.
 //!   With that limit, `list` keeps omitting a master that has restarted, and another Redis at its address can still grant a held
 //!   lock.
@@ -54,6 +58,13 @@ const IDLE_CHECK_AFTER: Duration = Duration::from_secs(5);
 #[cfg(feature = "cluster")]
 const MAX_BACKOFF_CHECK_DELAY: Duration = Duration::from_millis(50);
 
+/// For how long after its first try [`send_to_cluster`] resends a command.
+#[cfg(feature = "cluster")]
+const RESEND_PERIOD: Duration = Duration::from_millis(100);
+/// The delay before each of these resends.
+#[cfg(feature = "cluster")]
+const RESEND_DELAY: Duration = Duration::from_millis(10);
+
 /// An open connection that has no driver yet.
 pub(crate) enum RawConnection {
     /// A direct stream to one server, in plaintext or through rustls.
@@ -77,6 +88,10 @@ pub(crate) enum RedisRsConnection {
 /// The reply to each command, or the connection error that prevented all replies.
 type BatchReplies = Result<SmallList<Result<Value, RedisError>>, RedisError>;
 
+/// Checks whether a command may still be sent. One that may set the key must not follow its claim's release (safety rule 7 in
+/// docs/proofs.md).
+type MaySend<'a> = &'a (dyn Fn() -> bool + Sync);
+
 impl RawConnection {
     pub(super) const fn from_server(server: MultiplexedConnection) -> Self {
         Self::RedisRs(RedisRsConnection::Server(server))
@@ -96,7 +111,7 @@ impl RawConnection {
     pub(crate) async fn query(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
         match self {
             Self::Native(stream) => stream.query(cmd).await,
-            Self::RedisRs(connection) => connection.send_one(cmd).await,
+            Self::RedisRs(connection) => connection.send_one(cmd, &|| true).await,
         }
     }
 
@@ -137,10 +152,15 @@ impl RedisRsConnection {
     }
 
     /// Sends commands, in one write unless this is a cluster connection. They enter the redis-rs queue when the future
-    /// is first polled, so the order of first polls determines the order on the wire.
-    pub(crate) async fn send(&mut self, cmds: SmallList<Cmd>) -> BatchReplies {
+    /// is first polled, so the order of first polls determines the order on the wire. On a cluster, a command may be
+    /// resent, unless `may_send` returns `false`.
+    pub(crate) async fn send(
+        &mut self,
+        cmds: SmallList<Cmd>,
+        may_send: MaySend<'_>,
+    ) -> BatchReplies {
         if let [cmd] = &*cmds {
-            return match self.send_one(cmd).await {
+            return match self.send_one(cmd, may_send).await {
                 // An error with a code is the server's reply to this command. An error without one is a connection
                 // failure.
                 Err(error) if error.code().is_none() => Err(error),
@@ -157,7 +177,7 @@ impl RedisRsConnection {
                 merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
             }
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => send_concurrently(cluster, &cmds).await,
+            Self::Cluster(cluster) => send_concurrently(cluster, &cmds, may_send).await,
         }
     }
 
@@ -169,6 +189,7 @@ impl RedisRsConnection {
         cmds: SmallList<Cmd>,
         key: &str,
         node_timeout: Duration,
+        may_send: MaySend<'_>,
     ) -> BatchReplies {
         #[cfg(feature = "cluster")]
         if let Self::Cluster(cluster) = self {
@@ -176,13 +197,13 @@ impl RedisRsConnection {
             // Dropping the call ends its retries.
             return tokio::select! {
                 biased;
-                replies = self.send(cmds) => replies,
+                replies = self.send(cmds, may_send) => replies,
                 error = backoff => Ok(smallvec![Err(error)]),
             };
         }
         #[cfg(not(feature = "cluster"))]
         let _ = (key, node_timeout);
-        self.send(cmds).await
+        self.send(cmds, may_send).await
     }
 
     /// Completes if this is a cluster connection on which a request is overdue, and a shard whose master has changed does
@@ -203,7 +224,9 @@ impl RedisRsConnection {
     }
 
     /// Sends one command. It enters the redis-rs queue when the future is first polled.
-    async fn send_one(&mut self, cmd: &Cmd) -> Result<Value, RedisError> {
+    async fn send_one(&mut self, cmd: &Cmd, may_send: MaySend<'_>) -> Result<Value, RedisError> {
+        #[cfg(not(feature = "cluster"))]
+        let _ = may_send;
         let reply = match self {
             Self::Server(server) => server.send_packed_command(cmd).await,
             #[cfg(test)]
@@ -211,7 +234,7 @@ impl RedisRsConnection {
             #[cfg(test)]
             Self::SimulatedCluster(cluster) => cluster.send(cmd).await,
             #[cfg(feature = "cluster")]
-            Self::Cluster(cluster) => cluster.req_packed_command(cmd).await,
+            Self::Cluster(cluster) => send_to_cluster(cluster, cmd, may_send).await,
         };
         reply.and_then(Value::extract_error)
     }
@@ -231,7 +254,7 @@ impl RedisRsConnection {
         }
         #[cfg(not(feature = "cluster"))]
         let _ = address;
-        self.send(cmds).await
+        self.send(cmds, &|| true).await
     }
 }
 
@@ -268,12 +291,45 @@ async fn detect_backoff(
     redis::make_extension_error("TRYAGAIN".to_owned(), Some(detail.to_owned()))
 }
 
-/// Sends each command separately, because a cluster pipeline is limited to one hash slot.
+/// Sends one command, and resends it if redis-rs gives up at once without having reached the master. That gives the reconnects
+/// of redis-rs time to end. A failure after [`RESEND_PERIOD`] is final.
+///
+/// If `may_send` forbids a resend, the last error is returned, because an earlier try may have been applied.
 #[cfg(feature = "cluster")]
-async fn send_concurrently(cluster: &ClusterConnection, cmds: &[Cmd]) -> BatchReplies {
+async fn send_to_cluster(
+    cluster: &mut ClusterConnection,
+    cmd: &Cmd,
+    may_send: MaySend<'_>,
+) -> Result<Value, RedisError> {
+    let started = tokio::time::Instant::now();
+    loop {
+        let reply = cluster.req_packed_command(cmd).await;
+        let missed_master = reply.as_ref().is_err_and(|error| {
+            error.is_connection_dropped()
+                || error.kind() == redis::ErrorKind::ClusterConnectionNotFound
+                || error.code() == Some("MOVED")
+        });
+        if !missed_master || started.elapsed() >= RESEND_PERIOD {
+            return reply;
+        }
+        tokio::time::sleep(RESEND_DELAY).await;
+        // Checked after the delay, during which the claim's release may have been sent.
+        if !may_send() {
+            return reply;
+        }
+    }
+}
+
+/// Sends and resends each command separately, because a cluster pipeline is limited to one hash slot.
+#[cfg(feature = "cluster")]
+async fn send_concurrently(
+    cluster: &ClusterConnection,
+    cmds: &[Cmd],
+    may_send: MaySend<'_>,
+) -> BatchReplies {
     let send = async |cmd| {
         let mut cluster = cluster.clone();
-        cluster.req_packed_command(cmd).await.and_then(Value::extract_error)
+        send_to_cluster(&mut cluster, cmd, may_send).await.and_then(Value::extract_error)
     };
     merge_replies(futures_util::future::join_all(cmds.iter().map(send)).await)
 }

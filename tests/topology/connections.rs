@@ -151,8 +151,7 @@ async fn assert_connects_rate_limited(
     let (waiter, before) = (tokio::spawn(manager.lock(key).acquire()), server.accepted());
     let started = Instant::now();
     tokio::time::sleep(duration).await;
-    // Excludes the connection that reads the count.
-    let (connects, elapsed) = (server.accepted() - before - 1, started.elapsed());
+    let (connects, elapsed) = (server.accepted() - before, started.elapsed());
     assert!(
         connects as f64 <= MAX_CONNECTS_PER_SECOND * elapsed.as_secs_f64(),
         "{connects} connections in {elapsed:?}"
@@ -189,7 +188,7 @@ async fn reconnects_are_rate_limited_if_cluster_closes_connections() {
     let node = Node::open(proxy.url().replace("redis:", "redis-cluster:")).unwrap();
     let manager = LockManager::single(node).outage_patience(secs(600)).build().unwrap();
     proxy.disconnect_all_on("EVAL");
-    // Each reconnect opens three connections, and the back-off doubles from 50 ms to 1 s. That allows 24 connections in
-    // the first 4 s, which is above the limit, and 36 in 8 s.
+    // Each reconnect opens three connections, and fails after 100 ms of resends. The back-off doubles from 50 ms to 1 s. That
+    // allows 21 connections in the first 4 s, which is above the limit, and 33 in 8 s.
     assert_connects_rate_limited(&manager, "k", &cluster.servers[0], secs(8)).await;
 }

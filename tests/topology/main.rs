@@ -23,6 +23,7 @@ mod certificate;
 mod support;
 
 mod auth;
+mod closed_sockets;
 mod cluster;
 mod cluster_fixture;
 mod connections;

@@ -1,0 +1,185 @@
+//! The first calls on a healthy cluster whose servers have closed the sockets of an idle manager.
+
+use std::net::TcpListener;
+use std::thread::sleep;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlatch::{LockManager, Node};
+use tokio::task::spawn_blocking;
+use tokio::time::advance;
+
+use crate::cluster_fixture::{self, Cluster, node_id, replication_info, wait_until};
+use crate::support::{
+    LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, eventually, millis, secs,
+    wait_until_all_reply, while_waiting, with_timeout, without_timers,
+};
+
+/// How often redis-rs tries a command on a connection from a URL.
+const URL_TRIES: usize = 7;
+/// How often it does so on a connection from a pool.
+const POOL_TRIES: usize = 17;
+/// The maximum number of commands that a manager has in flight on a cluster.
+const MAX_IN_FLIGHT: usize = 32;
+const NETWORK_DELAY: Duration = millis(5);
+const KEY: &str = "k";
+
+#[tokio::test]
+async fn first_call_succeeds_after_servers_closed_sockets() {
+    let proxied = ProxiedCluster::start(URL_TRIES + 2, 0);
+    assert_first_call_succeeds(&proxied.cluster, proxied.node()).await;
+}
+
+#[tokio::test]
+async fn first_call_through_pool_succeeds_after_servers_closed_sockets() {
+    let proxied = ProxiedCluster::start(POOL_TRIES + 1, 0);
+    let pool = cluster_fixture::pool(vec![proxied.proxies[0].url()]);
+    assert_first_call_succeeds(&proxied.cluster, pool.into()).await;
+}
+
+async fn assert_first_call_succeeds(cluster: &Cluster, node: Node) {
+    let manager = with_timeout(connected_manager(node)).await;
+    cluster.servers.iter().for_each(close_sockets);
+    let guard = with_stepped_clock(manager.lock(KEY).try_acquire()).await.unwrap();
+    assert_eq!(cluster.get(KEY).as_deref(), Some(guard.owner_token().as_str()));
+}
+
+#[tokio::test]
+async fn simultaneous_calls_succeed_after_failover_and_closed_sockets() {
+    let proxied = ProxiedCluster::start(3, 3);
+    let mut managers = Vec::new();
+    for _ in 0..5 {
+        managers.push(with_timeout(connected_manager(proxied.node())).await);
+    }
+    let old_master = proxied.cluster.master_for(KEY);
+    let new_master = proxied.cluster.replica_of(old_master);
+    fail_over(&proxied.cluster, old_master);
+    [old_master, new_master].into_iter().for_each(close_sockets);
+    // Long enough for the managers to save the maximum number of connects.
+    advance_clock(secs(10)).await;
+
+    for (index, manager) in managers.iter().enumerate() {
+        let keys: Vec<_> = (0..MAX_IN_FLIGHT).map(|n| format!("{{{KEY}}}:{index}:{n}")).collect();
+        let calls = keys.iter().map(|key| manager.lock(key).try_acquire());
+        for (key, result) in keys.iter().zip(with_stepped_clock(join_all(calls)).await) {
+            let guard = result.unwrap();
+            assert_eq!(new_master.get(key).as_deref(), Some(guard.owner_token().as_str()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn acquire_cancelled_during_resend_delay_is_not_resent() {
+    let proxied = ProxiedCluster::start(URL_TRIES + 2, 0);
+    let master = proxied.cluster.master_for(KEY);
+    // On the frozen clock, the delay does not end, and no periodic query of the masters uses the closed sockets.
+    let (manager, data_before) = without_timers(async {
+        let manager = connected_manager(proxied.node()).await;
+        let data_before = master.dump_all();
+        master.reset_calls();
+        proxied.cluster.servers.iter().for_each(close_sockets);
+        // No reconnect can end, so each try finds another closed socket and starts one more reconnect.
+        proxied.proxies.iter().for_each(Proxy::hold_replies);
+        let connects_before = proxied.accepted();
+        let tries_used_up = async {
+            while proxied.accepted() < connects_before + URL_TRIES {
+                sleep_in_real_time().await;
+            }
+        };
+        while_waiting(manager.lock(KEY).try_acquire(), tries_used_up).await;
+        (manager, data_before)
+    })
+    .await;
+
+    proxied.proxies.iter().for_each(Proxy::resume_replies);
+    advance_clock(millis(10)).await;
+    eventually("the release arrives", async || master.script_calls() > 0).await;
+    eventually("a later command is answered", async || manager.inspect(KEY).await.is_ok()).await;
+    // A grant changes the fencing counter, even if a release follows it.
+    assert_eq!(master.dump_all(), data_before);
+}
+
+/// A cluster whose servers announce proxies that delay their replies.
+struct ProxiedCluster {
+    cluster: Cluster,
+    proxies: Vec<Proxy>,
+}
+
+impl ProxiedCluster {
+    fn start(masters: usize, replicas: usize) -> Self {
+        let listeners: Vec<_> = (0..masters + replicas).map(|_| Proxy::bind()).collect();
+        let port = |listener: &TcpListener| listener.local_addr().unwrap().port().to_string();
+        let ports: Vec<_> = listeners.iter().map(port).collect();
+        let args = ports
+            .iter()
+            .map(|port| vec!["--cluster-announce-port", port, "--repl-diskless-sync-delay", "0"]);
+        let cluster = Cluster::with_args(masters, &args.collect::<Vec<_>>());
+        let proxies = listeners.into_iter().zip(&cluster.servers);
+        let proxies: Vec<_> =
+            proxies.map(|(listener, server)| Proxy::with_listener(listener, server)).collect();
+        cluster.start_replication(masters);
+        proxies.iter().for_each(|proxy| proxy.delay_replies(NETWORK_DELAY));
+        Self { cluster, proxies }
+    }
+
+    fn node(&self) -> Node {
+        Node::cluster(self.proxies[..3].iter().map(Proxy::url)).unwrap()
+    }
+
+    /// How many connections all proxies have accepted.
+    fn accepted(&self) -> usize {
+        self.proxies.iter().map(Proxy::accepted).sum()
+    }
+}
+
+/// Returns a manager that has locked [`KEY`] once, and has no command in flight.
+async fn connected_manager(node: Node) -> LockManager {
+    let builder = LockManager::single(node).node_timeout(MAX_WAIT).release_timeout(MAX_WAIT);
+    let manager = builder.ttl(LONG_TTL).build().unwrap();
+    manager.lock(KEY).try_acquire().await.unwrap().release().await.unwrap();
+    wait_until_all_reply(&manager).await;
+    manager
+}
+
+/// Closes the sockets of all clients, as the server's `timeout` or a restart does.
+fn close_sockets(server: &Server) {
+    server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
+}
+
+/// Promotes the replica of `master`, and waits until every server lists it as a master.
+fn fail_over(cluster: &Cluster, master: &Server) {
+    let replica = cluster.replica_of(master);
+    replica.command(&["CLUSTER", "FAILOVER"]);
+    let id = node_id(replica);
+    let lists_new_master = |server: &Server| {
+        let nodes: String = server.query(&["CLUSTER", "NODES"]);
+        nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
+    };
+    wait_until("all servers list the new master", || cluster.servers.iter().all(lists_new_master));
+    wait_until("the old master is a connected replica", || {
+        replication_info(master, "master_link_status") == "up"
+    });
+}
+
+/// Awaits `future` while tokio's clock advances in steps of 1 ms, and no faster than real time. A stall of the test on a
+/// loaded machine then does not use up the time for resends.
+async fn with_stepped_clock<F: Future>(future: F) -> F::Output {
+    let steps = async {
+        loop {
+            sleep_in_real_time().await;
+            advance(millis(1)).await;
+        }
+    };
+    without_timers(async {
+        tokio::select! {
+            output = future => output,
+            never = steps => never,
+        }
+    })
+    .await
+}
+
+/// Lets the other tasks run for 1 ms without using tokio's clock.
+async fn sleep_in_real_time() {
+    spawn_blocking(|| sleep(millis(1))).await.unwrap();
+}
