@@ -35,6 +35,13 @@ impl Server {
         Self { process, admin: Mutex::new(None) }
     }
 
+    /// Returns a server that is down. Its port stays reserved, whereas any proxy may take that of a dropped listener.
+    pub(crate) fn killed() -> Self {
+        let server = Self::start();
+        server.kill();
+        server
+    }
+
     /// Starts a server that rejects writes because its last `BGSAVE` failed.
     pub(crate) fn start_with_failed_save() -> Self {
         let server = Self::start();

@@ -106,8 +106,8 @@ async fn wrong_password_fails_immediately() {
 /// This is common with containers and NAT.
 #[tokio::test]
 async fn error_names_unreachable_announced_address() {
-    // The listener is dropped, so the port is closed.
-    let port = Proxy::bind().local_addr().unwrap().port();
+    let down = Server::killed();
+    let port = down.port();
     let cluster = Cluster::with_announced_port(port);
     let manager = LockManager::single(cluster.node()).node_timeout(secs(2)).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err().to_string();
@@ -162,8 +162,8 @@ async fn assert_connects_rate_limited(
 
 #[tokio::test]
 async fn reconnects_are_rate_limited_if_announced_address_is_unreachable() {
-    let closed = Proxy::bind().local_addr().unwrap().port();
-    let cluster = Cluster::with_announced_port(closed);
+    let down = Server::killed();
+    let cluster = Cluster::with_announced_port(down.port());
     let manager = LockManager::single(cluster.node()).outage_patience(secs(600)).build().unwrap();
     assert_connects_rate_limited(&manager, "k", &cluster.servers[0], secs(4)).await;
 }

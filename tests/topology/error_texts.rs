@@ -6,7 +6,7 @@ use redlatch::deadpool_redis::{Config, Runtime};
 use redlatch::{Credentials, LockManager, Node};
 
 use crate::cluster_fixture::Cluster;
-use crate::support::{Proxy, Server, secs, with_timeout};
+use crate::support::{Server, secs, with_timeout};
 
 const PASSWORD: &str = "hunter2";
 
@@ -20,16 +20,16 @@ async fn assert_permanent(node: impl Into<Node>, expected: &str) {
 }
 
 /// Two seeds, of which the first is down. redlatch probes only that one, so the cause must come from redis-rs.
-fn seeds_with_first_down(second: &str) -> String {
-    // The listener is dropped, so the port is closed.
-    format!("{},{second}", Proxy::bind().local_addr().unwrap())
+fn seeds_with_first_down(second: &str) -> (String, Server) {
+    let down = Server::killed();
+    (format!("{},{second}", down.name()), down)
 }
 
 #[tokio::test]
 async fn cluster_login_errors_are_permanent_while_first_seed_is_down() {
     let cluster = Cluster::with_masters(1);
     let server = &cluster.servers[0];
-    let seeds = seeds_with_first_down(&server.name());
+    let (seeds, _down) = seeds_with_first_down(&server.name());
     let node = |login: &str, rest: &str| {
         Node::open(format!("redis-cluster://{login}{seeds}{rest}")).unwrap()
     };
@@ -51,7 +51,7 @@ async fn cluster_certificate_error_is_permanent_while_first_seed_is_down() {
 
     let Some(certificate) = Certificate::for_servers() else { return };
     let cluster = Cluster::with_tls(1, &certificate);
-    let seeds = seeds_with_first_down(&tls_address(&cluster.servers[0]));
+    let (seeds, _down) = seeds_with_first_down(&tls_address(&cluster.servers[0]));
     assert_permanent(Node::open(format!("rediss-cluster://{seeds}")).unwrap(), "certificate").await;
 }
 
