@@ -311,8 +311,8 @@ impl Connection {
         Route { delivery, database: self.context.database.get(), can_publish }
     }
 
-    /// Enqueues a command that belongs to no claim and is never resent, so its script is sent as text. It is sent
-    /// however long the connection has been idle. Returns `None` if the command cannot be sent on this connection.
+    /// Enqueues a command that belongs to no claim and is not resent after `NOSCRIPT`, so its script is sent as text. It is
+    /// sent however long the connection has been idle. Returns `None` if the command cannot be sent on this connection.
     pub(super) fn post(
         &self,
         identity: &Identity,

@@ -276,8 +276,8 @@ impl ManagedConnection {
         reply.and_then(|reply| Ok(decode(command, &reply)?)).map_err(|failure| self.error(failure))
     }
 
-    /// Sends a lock command that belongs to no claim, once and only if the node is connected. Needs no runtime. The
-    /// future resolves when the node has replied or failed, and need not be polled.
+    /// Sends a lock command that belongs to no claim, only if the node is connected. It is not retried once it has failed.
+    /// Needs no runtime. The future resolves when the node has replied or failed, and need not be polled.
     pub(crate) fn post(
         &self,
         identity: &Identity,

@@ -4,7 +4,7 @@
 //! that is left behind keeps the free lock idle for a while. Under overload that would happen all the time, because the
 //! oldest waiter is also the next to be cancelled.
 //!
-//! The command that gives up a turn is sent once and never retried, since the turn also expires by itself.
+//! The command that gives up a turn is not retried once it has failed, since the turn also expires by itself.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -291,8 +291,8 @@ async fn detect_backoff(
     redis::make_extension_error("TRYAGAIN".to_owned(), Some(detail.to_owned()))
 }
 
-/// Sends one command, and resends it if redis-rs gives up at once without having reached the master. That gives the reconnects
-/// of redis-rs time to end. A failure after [`RESEND_PERIOD`] is final.
+/// Sends one command, and resends it if redis-rs gives up at once with a dropped connection, no connection or `MOVED`. That
+/// gives the reconnects of redis-rs time to end. A failure after [`RESEND_PERIOD`] is final.
 ///
 /// If `may_send` forbids a resend, the last error is returned, because an earlier try may have been applied.
 #[cfg(feature = "cluster")]
@@ -304,12 +304,12 @@ async fn send_to_cluster(
     let started = tokio::time::Instant::now();
     loop {
         let reply = cluster.req_packed_command(cmd).await;
-        let missed_master = reply.as_ref().is_err_and(|error| {
+        let is_transient = reply.as_ref().is_err_and(|error| {
             error.is_connection_dropped()
                 || error.kind() == redis::ErrorKind::ClusterConnectionNotFound
                 || error.code() == Some("MOVED")
         });
-        if !missed_master || started.elapsed() >= RESEND_PERIOD {
+        if !is_transient || started.elapsed() >= RESEND_PERIOD {
             return reply;
         }
         tokio::time::sleep(RESEND_DELAY).await;

@@ -27,21 +27,21 @@ const KEY: &str = "k";
 #[tokio::test]
 async fn first_call_succeeds_after_servers_closed_sockets() {
     let proxied = ProxiedCluster::start(URL_TRIES + 2, 0);
-    assert_first_call_succeeds(&proxied.cluster, proxied.node()).await;
+    assert_first_call_succeeds(&proxied, proxied.node()).await;
 }
 
 #[tokio::test]
 async fn first_call_through_pool_succeeds_after_servers_closed_sockets() {
     let proxied = ProxiedCluster::start(POOL_TRIES + 1, 0);
     let pool = cluster_fixture::pool(vec![proxied.proxies[0].url()]);
-    assert_first_call_succeeds(&proxied.cluster, pool.into()).await;
+    assert_first_call_succeeds(&proxied, pool.into()).await;
 }
 
-async fn assert_first_call_succeeds(cluster: &Cluster, node: Node) {
+async fn assert_first_call_succeeds(proxied: &ProxiedCluster, node: Node) {
     let manager = with_timeout(connected_manager(node)).await;
-    cluster.servers.iter().for_each(close_sockets);
+    proxied.close_all_sockets();
     let guard = with_stepped_clock(manager.lock(KEY).try_acquire()).await.unwrap();
-    assert_eq!(cluster.get(KEY).as_deref(), Some(guard.owner_token().as_str()));
+    assert_eq!(proxied.cluster.get(KEY).as_deref(), Some(guard.owner_token().as_str()));
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn acquire_cancelled_during_resend_delay_is_not_resent() {
         let manager = connected_manager(proxied.node()).await;
         let data_before = master.dump_all();
         master.reset_calls();
-        proxied.cluster.servers.iter().for_each(close_sockets);
+        proxied.close_all_sockets();
         // No reconnect can end, so each try finds another closed socket and starts one more reconnect.
         proxied.proxies.iter().for_each(Proxy::hold_replies);
         let connects_before = proxied.accepted();
@@ -126,6 +126,12 @@ impl ProxiedCluster {
         Node::cluster(self.proxies[..3].iter().map(Proxy::url)).unwrap()
     }
 
+    /// Closes the sockets at the servers, and then at the proxies, which could pass that on late.
+    fn close_all_sockets(&self) {
+        self.cluster.servers.iter().for_each(close_sockets);
+        self.proxies.iter().for_each(Proxy::disconnect_all);
+    }
+
     /// How many connections all proxies have accepted.
     fn accepted(&self) -> usize {
         self.proxies.iter().map(Proxy::accepted).sum()
@@ -136,7 +142,7 @@ impl ProxiedCluster {
 async fn connected_manager(node: Node) -> LockManager {
     let builder = LockManager::single(node).node_timeout(MAX_WAIT).release_timeout(MAX_WAIT);
     let manager = builder.ttl(LONG_TTL).build().unwrap();
-    manager.lock(KEY).try_acquire().await.unwrap().release().await.unwrap();
+    manager.lock(KEY).acquire().await.unwrap().release().await.unwrap();
     wait_until_all_reply(&manager).await;
     manager
 }
@@ -161,7 +167,7 @@ fn fail_over(cluster: &Cluster, master: &Server) {
     });
 }
 
-/// Awaits `future` while tokio's clock advances in steps of 1 ms, and no faster than real time. A stall of the test on a
+/// Awaits `future` while tokio's clock advances in steps of 1 ms, and no faster than real time. A stall of this thread on a
 /// loaded machine then does not use up the time for resends.
 async fn with_stepped_clock<F: Future>(future: F) -> F::Output {
     let steps = async {
