@@ -59,6 +59,8 @@ groups:
           summary: "{{ $labels.job }} cannot release its locks in time"
           description: "Those who wait for these locks may wait until the TTL is over."
 
+      # Only a command to the node can fail. A service that locks less often than every 5 minutes should call `manager.ping()`
+      # once a minute, or this rule does not fire for a dead node.
       - alert: RedlatchNodeFails
         expr: sum by (node) (rate(redlatch_node_failures_total[5m])) > 0
         for: 5m
