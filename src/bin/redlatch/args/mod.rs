@@ -237,7 +237,7 @@ pub(crate) enum Task {
     },
     /// Print the manual page of redlatch or of a subcommand, in roff format
     ///
-    /// To read it: redlatch man run | man -l -
+    /// To read it: redlatch man run >run.1 && man ./run.1
     Man {
         command: Option<String>,
     },

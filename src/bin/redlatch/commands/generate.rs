@@ -196,7 +196,7 @@ fn see_also(command: &Command) -> Roff {
         roff.text([bold("flock"), roman("(1)")]).control("PP", []);
         roff.text([
             roman("To read the page of a subcommand: "),
-            bold("redlatch man run | man -l -"),
+            bold("redlatch man run >run.1 && man ./run.1"),
         ]);
     } else {
         roff.text([bold("redlatch"), roman("(1)")]);
