@@ -159,8 +159,8 @@ impl NodeClient {
         }
     }
 
-    /// Sends a lock command that belongs to no claim, behind all earlier commands and at most once. Needs no runtime.
-    /// If the reply is outstanding, returns a future that resolves when the node has replied or failed.
+    /// Sends a lock command that belongs to no claim, behind all earlier commands. It is not retried once it has failed. Needs no
+    /// runtime. If the reply is outstanding, returns a future that resolves when the node has replied or failed.
     pub(crate) fn post(
         &self,
         identity: &Identity,
