@@ -9,7 +9,9 @@ use redlatch::{LockManager, Node};
 use tokio::task::spawn_blocking;
 use tokio::time::advance;
 
-use crate::cluster_fixture::{self, Cluster, node_id, replication_info, wait_until};
+use crate::cluster_fixture::{
+    self, Cluster, replication_info, wait_until, wait_until_listed_as_master,
+};
 use crate::support::{
     LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, eventually, millis, secs,
     wait_until_all_reply, while_waiting, with_timeout, without_timers,
@@ -53,7 +55,7 @@ async fn simultaneous_calls_succeed_after_failover_and_closed_sockets() {
     }
     let old_master = proxied.cluster.master_for(KEY);
     let new_master = proxied.cluster.replica_of(old_master);
-    fail_over(&proxied.cluster, old_master);
+    fail_over(&proxied.cluster, old_master).await;
     [old_master, new_master].into_iter().for_each(close_sockets);
     // Long enough for the managers to save the maximum number of connects.
     advance_clock(secs(10)).await;
@@ -153,15 +155,10 @@ fn close_sockets(server: &Server) {
 }
 
 /// Promotes the replica of `master`, and waits until every server lists it as a master.
-fn fail_over(cluster: &Cluster, master: &Server) {
+async fn fail_over(cluster: &Cluster, master: &Server) {
     let replica = cluster.replica_of(master);
     replica.command(&["CLUSTER", "FAILOVER"]);
-    let id = node_id(replica);
-    let lists_new_master = |server: &Server| {
-        let nodes: String = server.query(&["CLUSTER", "NODES"]);
-        nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
-    };
-    wait_until("all servers list the new master", || cluster.servers.iter().all(lists_new_master));
+    wait_until_listed_as_master(replica, cluster.servers.iter()).await;
     wait_until("the old master is a connected replica", || {
         replication_info(master, "master_link_status") == "up"
     });

@@ -7,7 +7,7 @@ use redlatch::deadpool_redis::{cluster, redis::Value};
 use redlatch::{LockManager, LockManagerBuilder, Node};
 
 use crate::certificate::{Certificate, tls_address};
-use crate::support::{LONG_TTL, MAX_WAIT, Server};
+use crate::support::{LONG_TTL, MAX_WAIT, Server, eventually};
 
 /// A loopback address to which `localhost` does not resolve.
 pub(crate) const SECOND_IP: &str = "127.0.0.2";
@@ -276,6 +276,21 @@ pub(crate) fn wait_until(description: &str, condition: impl Fn() -> bool) {
     while !condition() {
         assert!(start.elapsed() < MAX_WAIT, "timed out waiting until: {description}");
         std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Waits until each of `servers` lists `master` as a master.
+pub(crate) async fn wait_until_listed_as_master(
+    master: &Server,
+    servers: impl Iterator<Item = &Server>,
+) {
+    let id = node_id(master);
+    for server in servers {
+        eventually("the new master is listed", async || {
+            let nodes: String = server.query(&["CLUSTER", "NODES"]);
+            nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
+        })
+        .await;
     }
 }
 

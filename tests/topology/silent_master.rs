@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlatch::{LockGuard, LockManager, Node};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster_fixture::{Cluster, replication_info};
+use crate::cluster_fixture::{Cluster, replication_info, wait_until_listed_as_master};
 use crate::support::{
     Events, LONG_TTL, MAX_WAIT, Server, advance_clock, eventually, millis, secs,
     wait_until_all_reply, with_timeout,
@@ -79,17 +79,6 @@ async fn renewal_follows_failover_back_to_first_master() {
     assert!(guard.is_valid(), "{:?}", events.all());
     with_timeout(guard.release()).await.unwrap();
     assert_eq!(first.get(KEY), None);
-}
-
-async fn wait_until_listed_as_master(master: &Server, servers: impl Iterator<Item = &Server>) {
-    let address = format!(":{}@", master.port());
-    for server in servers {
-        eventually("the new master is listed", async || {
-            let nodes: String = server.query(&["CLUSTER", "NODES"]);
-            nodes.lines().any(|node| node.contains(&address) && node.contains("master"))
-        })
-        .await;
-    }
 }
 
 #[tokio::test]
