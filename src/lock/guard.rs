@@ -436,8 +436,9 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken by another owner, so the work
-    /// was not protected to its end. For an [unfenced](crate::LockRequest::unfenced) lock or a
-    /// [reader](crate::LockRequest::shared) on a cluster, it can also follow a successful release whose reply was lost.
+    /// was not protected to its end. In three cases, it can also follow a successful release whose reply was lost: for an
+    /// [unfenced](crate::LockRequest::unfenced) lock, for a [reader](crate::LockRequest::shared) on a cluster, and on a
+    /// cluster if another owner takes the key at once.
     /// [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time, and the guard was still valid
     /// when the release began.
     /// [`Error::Config`](crate::Error::Config) outside a tokio runtime, where this method cannot wait for replies; the
