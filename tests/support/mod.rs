@@ -15,6 +15,7 @@ mod server;
 mod server_process;
 pub(crate) mod shared_process;
 mod starvation;
+pub(crate) mod stepped_clock;
 mod stub;
 mod trace;
 mod wait;
