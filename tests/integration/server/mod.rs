@@ -5,6 +5,7 @@ mod command_counts;
 mod duplicate_nodes;
 mod errors;
 mod foreign_values;
+mod idle_process;
 mod oom;
 mod quarantine;
 mod stored_format;

@@ -1,0 +1,138 @@
+//! `restart_quarantine` in a process that has not used the node for a whole quarantine, and in one that has.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use redlatch::{LockManager, LockManagerBuilder};
+
+use crate::support::{
+    LONG_TTL, Proxy, Server, advance_clock, eventually, secs, while_waiting, with_timeout,
+};
+
+const QUARANTINE: Duration = secs(60);
+/// An uptime with which a server votes at once, if it is trusted.
+const UPTIME: Duration = secs(70);
+/// An idle time after which [`UPTIME`] is plausible.
+const IDLE_TIME: Duration = secs(80);
+const QUARANTINED: &str = "restarted too recently to vote";
+
+#[tokio::test]
+async fn idle_manager_locks_at_once_after_restart() {
+    let node = ProxiedServer::start();
+    let manager = node.used_manager().await;
+    node.restart_with_uptime(UPTIME);
+    advance_clock(IDLE_TIME).await;
+    let _guard = with_timeout(manager.lock("k").try_acquire()).await.unwrap();
+}
+
+#[tokio::test]
+async fn idle_process_with_manager_for_each_job_locks_at_once_after_restart() {
+    let node = ProxiedServer::start();
+    drop(node.used_manager().await);
+    node.restart_with_uptime(UPTIME);
+    advance_clock(IDLE_TIME).await;
+    let manager = node.builder().build().unwrap();
+    let _guard = with_timeout(manager.lock("k").try_acquire()).await.unwrap();
+}
+
+#[tokio::test]
+async fn idle_manager_ignores_uptime_above_idle_time() {
+    let node = ProxiedServer::start();
+    let manager = node.used_manager().await;
+    node.restart_with_uptime(100 * IDLE_TIME);
+    advance_clock(IDLE_TIME).await;
+    assert_quarantined(&manager).await;
+}
+
+#[tokio::test]
+async fn idle_manager_ignores_uptime_beside_busy_manager() {
+    // After the shorter interval, a request is sent at once. After the longer one, it waits for a health check.
+    for interval in [secs(2), secs(20)] {
+        let node = ProxiedServer::start();
+        let (idle, busy) = (node.used_manager().await, node.used_manager().await);
+        for _ in 0..IDLE_TIME.as_secs() / interval.as_secs() {
+            advance_clock(interval).await;
+            with_timeout(busy.inspect("k")).await.unwrap();
+        }
+        node.restart_with_uptime(UPTIME);
+        // The idle manager connects first, and what it records about the new run holds for both.
+        assert_quarantined(&idle).await;
+        assert_quarantined(&busy).await;
+    }
+}
+
+#[tokio::test]
+async fn idle_manager_ignores_uptime_beside_manager_whose_connect_hangs() {
+    let node = ProxiedServer::start();
+    let idle = node.used_manager().await;
+    node.proxy.drop_requests();
+    // The request is rejected after a node timeout, while its connect goes on.
+    let busy = node.builder().node_timeout(IDLE_TIME).build().unwrap();
+    let mut request = pin!(busy.inspect("k"));
+    let is_connecting = async || node.proxy.dropped_requests() > 0;
+    while_waiting(&mut request, eventually("the connect hangs", is_connecting)).await;
+    advance_clock(IDLE_TIME).await;
+    assert!(with_timeout(request).await.is_err());
+    node.restart_with_uptime(UPTIME);
+    assert_quarantined(&idle).await;
+}
+
+#[tokio::test]
+async fn slow_connect_does_not_count_as_idle_time() {
+    let node = ProxiedServer::start();
+    drop(node.used_manager().await);
+    node.restart_with_uptime(UPTIME);
+    node.proxy.hold_requests();
+    let manager = node.builder().node_timeout(LONG_TTL).build().unwrap();
+    let mut request = pin!(manager.lock("k").try_acquire());
+    let is_connecting = async || node.proxy.held_requests() > 0;
+    while_waiting(&mut request, eventually("the connect hangs", is_connecting)).await;
+    advance_clock(IDLE_TIME).await;
+    node.proxy.heal();
+    let error = with_timeout(request).await.expect_err("the server has voted");
+    assert!(error.to_string().contains(QUARANTINED), "{error}");
+}
+
+/// Retries a lock until the manager has reconnected and reports the quarantine.
+async fn assert_quarantined(manager: &LockManager) {
+    eventually("the quarantine is reported", async || {
+        let error = manager.lock("k").try_acquire().await.expect_err("the server has voted");
+        error.to_string().contains(QUARANTINED)
+    })
+    .await;
+}
+
+/// A server behind a proxy that can report any uptime for it.
+struct ProxiedServer {
+    server: Server,
+    proxy: Proxy,
+}
+
+impl ProxiedServer {
+    fn start() -> Self {
+        let server = Server::start();
+        Self { proxy: Proxy::start(&server), server }
+    }
+
+    fn builder(&self) -> LockManagerBuilder {
+        // The process remembers runs by node name. Other tests need a name that it has not seen, and may get this port later.
+        let url = format!("redis://localhost:{}", self.proxy.address().port());
+        LockManager::single(url).node_timeout(secs(10)).restart_quarantine(QUARANTINE)
+    }
+
+    /// Returns a manager that has connected to the current run.
+    async fn used_manager(&self) -> LockManager {
+        let manager = self.builder().build().unwrap();
+        with_timeout(manager.inspect("k")).await.unwrap();
+        manager
+    }
+
+    /// Restarts the server, and forwards all requests again.
+    fn restart_with_uptime(&self, uptime: Duration) {
+        self.server.restart();
+        let info: String = self.server.query(&["INFO", "server"]);
+        let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
+        self.proxy.fake_info(run_id, uptime.as_secs().try_into().unwrap());
+        self.proxy.heal();
+    }
+}
