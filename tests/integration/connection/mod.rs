@@ -4,6 +4,7 @@ mod acl;
 mod auth;
 mod bad_node;
 mod closed;
+mod demoted_master;
 mod diagnosis;
 mod half_open;
 mod health_check;
