@@ -4,9 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use redlatch::{LockManager, LockManagerBuilder};
+use uuid::Uuid;
 
 use crate::support::{
-    LONG_TTL, Proxy, Server, advance_clock, eventually, secs, while_waiting, with_timeout,
+    LONG_TTL, Proxy, Server, advance_clock, eventually, secs, test_node, while_waiting,
+    with_timeout,
 };
 
 const QUARANTINE: Duration = secs(60);
@@ -14,7 +16,6 @@ const QUARANTINE: Duration = secs(60);
 const UPTIME: Duration = secs(70);
 /// An idle time after which [`UPTIME`] is plausible.
 const IDLE_TIME: Duration = secs(80);
-const QUARANTINED: &str = "restarted too recently to vote";
 
 #[tokio::test]
 async fn idle_manager_locks_at_once_after_restart() {
@@ -73,7 +74,10 @@ async fn idle_manager_ignores_uptime_beside_manager_whose_connect_hangs() {
     while_waiting(&mut request, eventually("the connect hangs", is_connecting)).await;
     advance_clock(IDLE_TIME).await;
     assert!(with_timeout(request).await.is_err());
-    node.restart_with_uptime(UPTIME);
+    // A real restart would end that connect, and the busy manager could then be the first to record the new run.
+    node.proxy.blackhole();
+    node.proxy.heal();
+    node.report_new_run(UPTIME);
     assert_quarantined(&idle).await;
 }
 
@@ -89,15 +93,15 @@ async fn slow_connect_does_not_count_as_idle_time() {
     while_waiting(&mut request, eventually("the connect hangs", is_connecting)).await;
     advance_clock(IDLE_TIME).await;
     node.proxy.heal();
-    let error = with_timeout(request).await.expect_err("the server has voted");
-    assert!(error.to_string().contains(QUARANTINED), "{error}");
+    with_timeout(request).await.expect_err("the server has voted");
+    assert_quarantined(&manager).await;
 }
 
 /// Retries a lock until the manager has reconnected and reports the quarantine.
 async fn assert_quarantined(manager: &LockManager) {
     eventually("the quarantine is reported", async || {
         let error = manager.lock("k").try_acquire().await.expect_err("the server has voted");
-        error.to_string().contains(QUARANTINED)
+        error.to_string().contains("restarted too recently to vote")
     })
     .await;
 }
@@ -117,7 +121,7 @@ impl ProxiedServer {
     fn builder(&self) -> LockManagerBuilder {
         // The process remembers runs by node name. Other tests need a name that it has not seen, and may get this port later.
         let url = format!("redis://localhost:{}", self.proxy.address().port());
-        LockManager::single(url).node_timeout(secs(10)).restart_quarantine(QUARANTINE)
+        LockManager::single(test_node(url)).node_timeout(secs(10)).restart_quarantine(QUARANTINE)
     }
 
     /// Returns a manager that has connected to the current run.
@@ -127,12 +131,13 @@ impl ProxiedServer {
         manager
     }
 
-    /// Restarts the server, and forwards all requests again.
     fn restart_with_uptime(&self, uptime: Duration) {
         self.server.restart();
-        let info: String = self.server.query(&["INFO", "server"]);
-        let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
-        self.proxy.fake_info(run_id, uptime.as_secs().try_into().unwrap());
-        self.proxy.heal();
+        self.report_new_run(uptime);
+    }
+
+    /// Reports this uptime and a random run ID on new connections.
+    fn report_new_run(&self, uptime: Duration) {
+        self.proxy.fake_info(&Uuid::new_v4().to_string(), uptime.as_secs().try_into().unwrap());
     }
 }
