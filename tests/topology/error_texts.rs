@@ -2,6 +2,7 @@
 
 use std::io;
 
+use redlatch::deadpool_redis::redis::{Client, cmd};
 use redlatch::deadpool_redis::{Config, Runtime};
 use redlatch::{Credentials, LockManager, Node};
 
@@ -74,12 +75,14 @@ async fn unknown_auth_command_is_permanent_and_omits_echoed_password() {
     let server = Server::start_with(&["--rename-command", "AUTH", "LOGIN"]);
     // Without a password on the server, redlatch would report that instead of the server's reply.
     server.command(&["CONFIG", "SET", "requirepass", "secret"]);
+    // Valkey 9 checks the login before the command's name.
+    let client = Client::open(server.url()).unwrap();
+    let mut anonymous = with_timeout(client.get_multiplexed_async_connection()).await.unwrap();
+    let reply = with_timeout(cmd("AUTH").arg("secret").exec_async(&mut anonymous)).await;
+    let is_noauth = reply.unwrap_err().code() == Some("NOAUTH");
+    let expected = if is_noauth { "Authentication required" } else { "unknown command" };
     let provider = async || Ok::<_, io::Error>(Credentials::new("ann", PASSWORD));
-    assert_permanent(
-        Node::open(server.url()).unwrap().with_credentials(provider),
-        "unknown command",
-    )
-    .await;
+    assert_permanent(Node::open(server.url()).unwrap().with_credentials(provider), expected).await;
 }
 
 #[tokio::test]
