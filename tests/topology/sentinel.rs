@@ -252,7 +252,12 @@ async fn noreplicas_error_triggers_master_rediscovery() {
     let fixture = Sentinels::start();
     let manager = fixture.manager();
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
-    fixture.servers[0].command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    let master = &fixture.servers[0];
+    master.command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    let write_in_script = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", "k"];
+    if master.version() == (6, 2) && master.try_query::<u64>(&write_in_script).is_ok() {
+        return Server::skip("before Redis 6.2.7, scripts ignore min-replicas-to-write");
+    }
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     fixture.fail_over();
