@@ -151,7 +151,9 @@ impl Proxy {
     }
 
     /// Forwards every command but replaces its reply with `error`, like a proxy that timed out waiting for the server.
+    /// Error replies pass unchanged. Needs [`start_framed`](Self::start_framed), because a chunk can end within a reply.
     pub(crate) fn replace_replies(&self, error: &'static str) {
+        assert!(self.shared.frames.get().is_some(), "start the proxy with `start_framed`");
         self.shared.faults().replace_replies = Some(error);
     }
 
@@ -339,10 +341,11 @@ impl Shared {
         true
     }
 
-    /// Sends the configured error, if any, in place of each reply in `chunk`. Returns whether it did.
-    fn maybe_replace_replies(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
-        let Some(error) = self.faults().replace_replies else { return false };
-        drop(client.write_all(replace_with_errors(chunk, error).as_bytes()));
+    /// Sends the configured error, if any, in place of `reply`, unless that is an error already. Returns whether it did.
+    fn maybe_replace_reply(&self, reply: &[u8], mut client: &TcpStream) -> bool {
+        let error = self.faults().replace_replies.filter(|_| !reply.starts_with(b"-"));
+        let Some(error) = error else { return false };
+        drop(client.write_all(format!("-{error}\r\n").as_bytes()));
         true
     }
 
@@ -425,33 +428,9 @@ fn spawn_pumps(id: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
             }
             inbound.filter_reply()
                 && !inbound.is_blackholed(id)
-                && !inbound.maybe_replace_replies(chunk, &to_client)
+                && !inbound.maybe_replace_reply(chunk, &to_client)
         });
     });
-}
-
-/// Replaces each reply with `error`, except replies that are errors already. `replies` must contain only complete
-/// replies.
-fn replace_with_errors(replies: &[u8], error: &str) -> String {
-    let replies = String::from_utf8_lossy(replies);
-    let (mut lines, mut errors) = (replies.split_terminator("\r\n"), String::new());
-    let mut remaining: usize = 0;
-    while let Some(line) = lines.next() {
-        if remaining == 0 {
-            let error = line.strip_prefix('-').unwrap_or(error);
-            errors.extend(["-", error, "\r\n"]);
-            remaining = 1;
-        }
-        remaining -= 1;
-        match line.split_at_checked(1).unwrap_or_default() {
-            ("*", count) => remaining += count.parse::<usize>().unwrap_or_default(),
-            ("$", length) if length != "-1" => {
-                let _text = lines.next();
-            }
-            _ => {}
-        }
-    }
-    errors
 }
 
 /// Copies bytes until either side closes. Drops the chunks for which `filter` returns false.

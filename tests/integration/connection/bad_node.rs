@@ -22,7 +22,7 @@ impl Setup {
     /// The node timeout is long, so that the proxied connection is never retired.
     async fn start(third_node: fn(String) -> Node) -> Self {
         let servers = Server::start_many(3);
-        let proxy = Proxy::start(&servers[2]);
+        let proxy = Proxy::start_framed(&servers[2]);
         let nodes = [native(servers[0].url()), native(servers[1].url()), third_node(proxy.url())];
         let builder = LockManager::quorum(nodes).node_timeout(4 * MAX_WAIT).ttl(LONG_TTL);
         let setup = Self { servers, proxy, manager: builder.build().unwrap() };
@@ -87,7 +87,7 @@ async fn locks_released_before_slow_node_has_room_are_never_sent_to_it() {
 #[tokio::test]
 async fn single_node_is_used_at_once_after_many_errors() {
     let server = Server::start();
-    let proxy = Proxy::start(&server);
+    let proxy = Proxy::start_framed(&server);
     let manager = LockManager::single(proxy.url()).node_timeout(MAX_WAIT).build().unwrap();
     proxy.replace_replies("ERR Connection refused");
     for lock in 0..40 {

@@ -316,7 +316,7 @@ async fn release_confirmed_by_minority_returns_unavailable() {
 /// The acquire may have run despite the error: twemproxy returns this error when the server replies too slowly.
 async fn acquire_failed_by_proxy_error_is_released(fixture: Fixture) {
     fixture.preload_scripts().await;
-    let (proxies, builder) = fixture.proxied();
+    let (proxies, builder) = fixture.proxied_framed();
     let manager = builder.build().unwrap();
     assert!(with_timeout(manager.ping()).await.iter().all(|node| node.round_trip().is_ok()));
     for unfenced in [false, true] {
