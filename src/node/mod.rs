@@ -108,9 +108,10 @@ impl Node {
     /// monitor. Users and passwords in the URLs are those of the *Sentinels*. Set the master's credentials with
     /// [`with_password`](Self::with_password). With `rediss://`, the connection to the master uses TLS too.
     ///
-    /// Each new connection queries the Sentinels for the current master, so a new master is found as soon as they have
-    /// agreed on it. After a failover, [locks can be lost](crate::guide::promises#what-a-failover-can-break). A
-    /// restricted user needs the ACL permission for `role` or `info`.
+    /// Each new connection queries the Sentinels for the current master, so after a failover by Sentinel, the new
+    /// master is found as soon as they have agreed on it. After a failover,
+    /// [locks can be lost](crate::guide::promises#what-a-failover-can-break). A restricted user needs the ACL permission for
+    /// `role` or `info`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};
