@@ -159,8 +159,12 @@ impl Cluster {
 
     /// The replica that was assigned to `master` at startup.
     pub(crate) fn replica_of(&self, master: &Server) -> &Server {
-        let index = self.servers.iter().position(|server| server.port() == master.port());
-        &self.servers[index.expect("the master is in this cluster") + self.servers.len() / 2]
+        &self.servers[self.index_of(master) + self.servers.len() / 2]
+    }
+
+    pub(crate) fn index_of(&self, server: &Server) -> usize {
+        let index = self.servers.iter().position(|other| other.port() == server.port());
+        index.expect("the server is in this cluster")
     }
 
     /// Reads a key from the master that serves it.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use redlatch::{LockManager, LockManagerBuilder};
 use uuid::Uuid;
 
+use super::quarantine::assert_quarantined;
 use crate::support::{
     LONG_TTL, Proxy, Server, advance_clock, eventually, secs, test_node, while_waiting,
     with_timeout,
@@ -20,7 +21,7 @@ const IDLE_TIME: Duration = secs(80);
 #[tokio::test]
 async fn idle_manager_locks_at_once_after_restart() {
     let node = ProxiedServer::start();
-    let manager = node.used_manager().await;
+    let manager = node.connected_manager().await;
     node.restart_with_uptime(UPTIME);
     advance_clock(IDLE_TIME).await;
     let _guard = with_timeout(manager.lock("k").try_acquire()).await.unwrap();
@@ -29,7 +30,7 @@ async fn idle_manager_locks_at_once_after_restart() {
 #[tokio::test]
 async fn idle_process_with_manager_for_each_job_locks_at_once_after_restart() {
     let node = ProxiedServer::start();
-    drop(node.used_manager().await);
+    drop(node.connected_manager().await);
     node.restart_with_uptime(UPTIME);
     advance_clock(IDLE_TIME).await;
     let manager = node.builder().build().unwrap();
@@ -39,7 +40,7 @@ async fn idle_process_with_manager_for_each_job_locks_at_once_after_restart() {
 #[tokio::test]
 async fn idle_manager_ignores_uptime_above_idle_time() {
     let node = ProxiedServer::start();
-    let manager = node.used_manager().await;
+    let manager = node.connected_manager().await;
     node.restart_with_uptime(100 * IDLE_TIME);
     advance_clock(IDLE_TIME).await;
     assert_quarantined(&manager).await;
@@ -50,7 +51,7 @@ async fn idle_manager_ignores_uptime_beside_busy_manager() {
     // After the shorter interval, a request is sent at once. After the longer one, it waits for a health check.
     for interval in [secs(2), secs(20)] {
         let node = ProxiedServer::start();
-        let (idle, busy) = (node.used_manager().await, node.used_manager().await);
+        let (idle, busy) = (node.connected_manager().await, node.connected_manager().await);
         for _ in 0..IDLE_TIME.as_secs() / interval.as_secs() {
             advance_clock(interval).await;
             with_timeout(busy.inspect("k")).await.unwrap();
@@ -65,7 +66,7 @@ async fn idle_manager_ignores_uptime_beside_busy_manager() {
 #[tokio::test]
 async fn idle_manager_ignores_uptime_beside_manager_whose_connect_hangs() {
     let node = ProxiedServer::start();
-    let idle = node.used_manager().await;
+    let idle = node.connected_manager().await;
     node.proxy.drop_requests();
     // The request is rejected after a node timeout, while its connect goes on.
     let busy = node.builder().node_timeout(IDLE_TIME).build().unwrap();
@@ -84,7 +85,7 @@ async fn idle_manager_ignores_uptime_beside_manager_whose_connect_hangs() {
 #[tokio::test]
 async fn slow_connect_does_not_count_as_idle_time() {
     let node = ProxiedServer::start();
-    drop(node.used_manager().await);
+    drop(node.connected_manager().await);
     node.restart_with_uptime(UPTIME);
     node.proxy.hold_requests();
     let manager = node.builder().node_timeout(LONG_TTL).build().unwrap();
@@ -95,15 +96,6 @@ async fn slow_connect_does_not_count_as_idle_time() {
     node.proxy.heal();
     with_timeout(request).await.expect_err("the server has voted");
     assert_quarantined(&manager).await;
-}
-
-/// Retries a lock until the manager has reconnected and reports the quarantine.
-async fn assert_quarantined(manager: &LockManager) {
-    eventually("the quarantine is reported", async || {
-        let error = manager.lock("k").try_acquire().await.expect_err("the server has voted");
-        error.to_string().contains("restarted too recently to vote")
-    })
-    .await;
 }
 
 /// A server behind a proxy that can report any uptime for it.
@@ -119,13 +111,13 @@ impl ProxiedServer {
     }
 
     fn builder(&self) -> LockManagerBuilder {
-        // The process remembers runs by node name. Other tests need a name that it has not seen, and may get this port later.
+        // The process remembers runs by node name. With `127.0.0.1`, a later test on the same port would see a restart.
         let url = format!("redis://localhost:{}", self.proxy.address().port());
         LockManager::single(test_node(url)).node_timeout(secs(10)).restart_quarantine(QUARANTINE)
     }
 
     /// Returns a manager that has connected to the current run.
-    async fn used_manager(&self) -> LockManager {
+    async fn connected_manager(&self) -> LockManager {
         let manager = self.builder().build().unwrap();
         with_timeout(manager.inspect("k")).await.unwrap();
         manager
