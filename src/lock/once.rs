@@ -1,6 +1,7 @@
-//! `run_once` and `complete`: run work under a lock, then mark the key as done so that the work is not repeated.
+//! `run_once`, its blocking version and `complete`: run work under a lock, then mark the key as done so that the work is
+//! not repeated.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::ready, time::Duration};
 
 use tokio::time::Instant;
 
@@ -64,9 +65,23 @@ pub enum Once<T, E> {
     },
 }
 
+impl Once<LockGuard, Infallible> {
+    /// Returns the guard if the work should run, or else the outcome that skips the work.
+    fn guard_or_outcome<T, E>(self) -> Result<LockGuard, Once<T, E>> {
+        match self {
+            Self::Ran(guard) => Ok(guard),
+            Self::Failed(never) => match never {},
+            Self::Running { retry_after, holder } => Err(Once::Running { retry_after, holder }),
+            Self::Done { retry_after } => Err(Once::Done { retry_after }),
+        }
+    }
+}
+
 impl LockRequest {
     /// Runs `work` under the lock, unless the work is running elsewhere or has already succeeded. A success is recorded
     /// in Redis for the duration `keep`.
+    ///
+    /// For work that blocks its thread, use [`blocking_run_once`](Self::blocking_run_once).
     ///
     /// The lock is renewed while the work runs. If the work returns `Ok`, the key is marked as
     /// [done](LockGuard::complete). For the duration `keep` (1 ms to 30 days), every caller then gets [`Once::Done`] at
@@ -123,21 +138,72 @@ impl LockRequest {
         keep: Duration,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Once<T, E>> {
-        let guard = match self.acquire_once(keep).await? {
-            Once::Ran(guard) => guard,
-            Once::Failed(never) => match never {},
-            Once::Running { retry_after, holder } => {
-                return Ok(Once::Running { retry_after, holder });
-            }
-            Once::Done { retry_after } => return Ok(Once::Done { retry_after }),
+        let guard = match self.acquire_once(keep).await?.guard_or_outcome() {
+            Ok(guard) => guard,
+            Err(outcome) => return Ok(outcome),
         };
-        match guard.while_held(Box::pin(work(&guard)).instrument(guard.begin_scope())).await? {
-            Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
-            Err(error) => {
-                warn_if_unconfirmed(guard.release().await);
-                Ok(Once::Failed(error))
-            }
-        }
+        let work = Box::pin(work(&guard)).instrument(guard.begin_scope());
+        let work_result = guard.while_held(work).await?;
+        complete_or_release(guard, keep, work_result).await
+    }
+
+    /// Blocking version of [`run_once`](Self::run_once). `work` runs on this thread, outside the manager's runtime, while the
+    /// lock is renewed in the background. It needs no runtime, and must not be called from an async task.
+    ///
+    /// **Neither a loss nor [`close`](crate::LockManager::close) interrupts the work, and no mark is set then,** so another
+    /// caller can run the work too. Check [`is_valid`](LockGuard::is_valid) between its steps, and return `Err` if it stops early.
+    ///
+    /// **Call [`blocking_close`](crate::LockManager::blocking_close) before the program exits.** It gives an unconfirmed mark
+    /// more time to reach the nodes.
+    ///
+    /// **A manager that is also used on a current-thread runtime needs
+    /// [`dedicated_runtime`](crate::LockManagerBuilder::dedicated_runtime).** Otherwise renewals can stop while that runtime is
+    /// blocked or outside `block_on`.
+    ///
+    /// # Errors
+    ///
+    /// As [`run_once`](Self::run_once), except that [`Error::Lost`] is returned only when the work has ended, and the work's
+    /// result is then dropped. Also [`Error::Config`] inside an async task.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::{error::Error, time::Duration};
+    /// # use redlatch::{LockManager, Once};
+    /// let manager = LockManager::in_memory();
+    /// let request = manager.lock("export:2026-11-27").wait_timeout(Duration::from_secs(3600));
+    /// let outcome = request.blocking_run_once(Duration::from_secs(86_400), |guard| {
+    ///     for table in ["orders", "invoices"] {
+    ///         if !guard.is_valid() {
+    ///             return Err("the lock was lost");
+    ///         }
+    ///         println!("exporting {table}");
+    ///     }
+    ///     Ok(())
+    /// });
+    /// manager.blocking_close();
+    /// match outcome? {
+    ///     Once::Ran(()) => println!("exported"),
+    ///     Once::Done { .. } => println!("already exported"),
+    ///     Once::Failed(error) => return Err(error.into()),
+    ///     running => return Err(format!("the outcome is unknown: {running:?}").into()),
+    /// }
+    /// # Ok::<(), Box<dyn Error>>(())
+    /// ```
+    pub fn blocking_run_once<T, E>(
+        self,
+        keep: Duration,
+        work: impl FnOnce(&LockGuard) -> Result<T, E>,
+    ) -> Result<Once<T, E>> {
+        let engine = self.engine.clone();
+        let guard = match engine.block_on("run_once", self.acquire_once(keep))?.guard_or_outcome() {
+            Ok(guard) => guard,
+            Err(outcome) => return Ok(outcome),
+        };
+        let work_result = guard.begin_scope().in_scope(|| work(&guard));
+        // Fails if the lock was lost during the work.
+        engine.block_on("run_once", guard.while_held(ready(())))?;
+        engine.block_on("run_once", complete_or_release(guard, keep, work_result))
     }
 
     /// The acquire step of [`run_once`](Self::run_once). Here, [`Once::Ran`] means that the lock was acquired and the
@@ -227,6 +293,21 @@ impl LockGuard {
             return Err(Error::not_held(claim.key()));
         }
         release_result
+    }
+}
+
+/// Marks the key as done if the work has succeeded, and releases the lock otherwise.
+async fn complete_or_release<T, E>(
+    guard: LockGuard,
+    keep: Duration,
+    work_result: Result<T, E>,
+) -> Result<Once<T, E>> {
+    match work_result {
+        Ok(value) => check_release(guard.complete(keep).await).map(|()| Once::Ran(value)),
+        Err(error) => {
+            warn_if_unconfirmed(guard.release().await);
+            Ok(Once::Failed(error))
+        }
     }
 }
 

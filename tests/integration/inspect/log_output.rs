@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
-use redlatch::LockManager;
+use redlatch::{LockManager, Once};
 use tokio::time::{sleep, timeout};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Instrument, Level};
@@ -126,7 +126,7 @@ async fn every_kind_of_request_logs_acquire_and_runs_work_in_hold_span_in_memory
         work();
         Ok::<_, ()>(())
     });
-    assert!(matches!(once.await.unwrap(), redlatch::Once::Ran(())));
+    assert!(matches!(once.await.unwrap(), Once::Ran(())));
     let election = manager.election("leader");
     let lead = election.lead(async |_| {
         work();
@@ -185,6 +185,18 @@ fn blocking_work_runs_in_hold_span() {
     let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
     let request = LockManager::in_memory().lock("k");
     request.blocking_run(|_| tracing::info!(target: "shop", "working")).unwrap();
+    let is_work = |line: &String| line.starts_with("INFO hold{") && line.ends_with("working");
+    assert!(output.lines().iter().any(is_work), "{:#?}", output.lines());
+}
+
+#[test]
+fn blocking_run_once_runs_work_in_hold_span() {
+    let (output, _default) = Output::capture(Level::DEBUG, FmtSpan::NONE);
+    let outcome = LockManager::in_memory().lock("k").blocking_run_once(secs(60), |_| {
+        tracing::info!(target: "shop", "working");
+        Ok::<_, ()>(())
+    });
+    assert_eq!(outcome.unwrap(), Once::Ran(()));
     let is_work = |line: &String| line.starts_with("INFO hold{") && line.ends_with("working");
     assert!(output.lines().iter().any(is_work), "{:#?}", output.lines());
 }

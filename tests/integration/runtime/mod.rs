@@ -1,6 +1,7 @@
 //! Cancellation, drops, shutdown and use across runtimes.
 
 mod blocking;
+mod blocking_once;
 mod blocking_work;
 mod cancel;
 mod close;
