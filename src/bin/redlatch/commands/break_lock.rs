@@ -308,7 +308,8 @@ impl Report {
                 format!("{name} has no permit of the semaphore {key}; nothing was broken")
             }
             (Some(first), None) => format!(
-                "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one: redlatch break {}",
+                "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one, repeat this command with \
+                 the permit's key, such as {}",
                 printable(&join_first(&self.permits, MAX_LISTED_PERMITS)),
                 shell_quote(first)
             ),

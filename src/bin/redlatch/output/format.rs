@@ -58,7 +58,7 @@ pub(crate) fn join_first(items: &[impl AsRef<str>], limit: usize) -> String {
 pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
     let word = printable(word);
-    if word.chars().all(is_plain) && !word.starts_with('#') {
+    if !word.is_empty() && word.chars().all(is_plain) && !word.starts_with('#') {
         return word;
     }
     format!("'{}'", word.replace('\'', r"'\''"))
@@ -164,6 +164,7 @@ mod tests {
     fn shell_quote_quotes_only_special_words() {
         let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(shell_quote);
         assert_eq!(words, ["nightly", "app:1", "api#0", "'a b'", r"'it'\''s'", "'$HOME'", "'#a'"]);
+        assert_eq!(shell_quote(""), "''");
     }
 
     #[test]

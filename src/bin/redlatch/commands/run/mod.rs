@@ -7,7 +7,7 @@ mod not_acquired;
 
 use std::time::Duration;
 
-use redlatch::{LockGuard, LockManager, LockStatus, Waiter};
+use redlatch::{LockGuard, LockManager, LockStatus, Waiter, internals::config::redact};
 use tokio::time::Instant;
 
 use self::not_acquired::NotAcquired;
@@ -68,18 +68,19 @@ pub(super) async fn run(
                 reporter.emit(&Event::failed(message, failure.code()));
                 return failure.code();
             }
-            report_not_acquired(&run, key, failure.yielded_to(), message, manager, reporter).await
+            let yielded_to = failure.yielded_to();
+            report_not_acquired(&run, key, yielded_to, message, manager, options, reporter).await
         }
         Err(NotAcquired::RunningElsewhere { .. }) => {
             let message = format!("{} is running elsewhere", format::printable(&run.key));
-            report_not_acquired(&run, &run.key, None, message, manager, reporter).await
+            report_not_acquired(&run, &run.key, None, message, manager, options, reporter).await
         }
         Err(NotAcquired::MarkedDone(holder)) => {
-            let message = already_done_message(&run.key, &holder);
+            let message = already_done_message(&run.key, &holder, options);
             reporter.emit(&Event::NotAcquired { key: run.key, holding: *holder, message });
             run.conflict_exit_code
         }
-        Err(NotAcquired::Done { retry_after }) => report_done(&run, retry_after, reporter),
+        Err(NotAcquired::Done { retry_after }) => report_done(&run, retry_after, options, reporter),
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
             exit::record_signal(signal)
@@ -177,12 +178,13 @@ async fn report_not_acquired(
     yielded_to: Option<Waiter>,
     message: String,
     manager: &LockManager,
+    options: &Options,
     reporter: &Reporter,
 ) -> u8 {
     let status = manager.inspect(key).await.ok();
     let holder = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
     let message = status
-        .and_then(|status| refusal_message(run, key, yielded_to, &status, &holder))
+        .and_then(|status| refusal_message(run, key, yielded_to, &status, &holder, options))
         .unwrap_or(message);
     reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding: holder, message });
     run.conflict_exit_code
@@ -195,12 +197,13 @@ fn refusal_message(
     yielded_to: Option<Waiter>,
     status: &LockStatus,
     holder: &HolderInfo,
+    options: &Options,
 ) -> Option<String> {
     let name = format::printable(key);
     // A writer that does not wait takes a free lock even if others are waiting for it.
     let yields_to_waiters = run.shared || run.wait.is_some();
     if holder.done {
-        Some(already_done_message(key, holder))
+        Some(already_done_message(key, holder, options))
     } else if let Some(waiter) = yielded_to {
         let readers = holder.is_shared().then(|| format!(", {}", holder.summary()));
         Some(format!("did not acquire {name}{}: {waiter} is waiting", readers.unwrap_or_default()))
@@ -218,17 +221,36 @@ fn refusal_message(
 }
 
 /// Explains that the key holds a done mark, and how to run the command again.
-fn already_done_message(key: &str, holder: &HolderInfo) -> String {
+fn already_done_message(key: &str, holder: &HolderInfo, options: &Options) -> String {
     let name = format::printable(key);
     let success = holder.success_message();
-    format!("{name} {success}; to run it again: redlatch break {}", format::shell_quote(key))
+    format!("{name} {success}; to run it again, {}", remove_mark_hint(key, options))
+}
+
+/// A hint with the command that removes the done mark.
+///
+/// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
+/// It has no URLs, because they may contain passwords. So may a malformed prefix.
+fn remove_mark_hint(key: &str, options: &Options) -> String {
+    let prefix = redact(options.key_prefix.as_deref().unwrap_or_default());
+    format!(
+        "remove the mark on the same servers and database: redlatch break --key-prefix={} {}",
+        format::shell_quote(&prefix),
+        format::shell_quote(key),
+    )
 }
 
 /// Reports that `--once` skipped the command because of a done mark with `remaining` time. Returns the exit code.
-fn report_done(run: &Run, remaining: Option<Duration>, reporter: &Reporter) -> u8 {
+fn report_done(
+    run: &Run,
+    remaining: Option<Duration>,
+    options: &Options,
+    reporter: &Reporter,
+) -> u8 {
     let forgotten_in_ms = remaining.map(format::millis);
     reporter.emit(&Event::Done { key: run.key.clone(), forgotten_in_ms });
-    let warning = late_skip_warning(run, remaining).or_else(|| long_mark_warning(run, remaining));
+    let warning =
+        late_skip_warning(run, remaining).or_else(|| long_mark_warning(run, remaining, options));
     if let Some(message) = warning {
         reporter.emit(&Event::Warning { message });
     }
@@ -250,16 +272,16 @@ fn late_skip_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
 }
 
 /// A warning if the done mark has more than the `--once` time left, so that a run with these options cannot have set it.
-fn long_mark_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
+fn long_mark_warning(run: &Run, remaining: Option<Duration>, options: &Options) -> Option<String> {
     let (done_ttl, remaining) = (run.once?, remaining?);
     (remaining.saturating_sub(done_ttl) > MARK_TOLERANCE).then(|| {
         format!(
             "skipped {}, whose done mark lasts another {}, longer than --once {}: if another job uses this key, give each \
-             job its own; if --once was shortened, remove the mark: redlatch break {}",
+             job its own; if --once was shortened, {}",
             format::printable(&run.key),
             format::short_duration(remaining),
             format::exact_duration(done_ttl),
-            format::shell_quote(&run.key),
+            remove_mark_hint(&run.key, options),
         )
     })
 }

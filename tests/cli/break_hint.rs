@@ -1,0 +1,66 @@
+//! The `break` command that `run` suggests for a done mark.
+
+use crate::isolation::isolated_command;
+use crate::process::{Finished, redlatch, run, run_on};
+use crate::support::Server;
+
+const KEY: &str = "a job";
+/// The options with which `run` reports a mark of 12 hours: while it waits, after a refusal, and in a warning.
+const OPTIONS_WITH_HINT: [&[&str]; 3] = [&[], &["--no-wait"], &["--once", "1m"]];
+
+async fn run_job(servers: &[Server], prefix: &str, options: &[&str]) -> Finished {
+    let prefix = format!("--key-prefix={prefix}");
+    run_on(servers, &[&[&prefix, "run"], options, &[KEY, "true"]].concat()).await
+}
+
+async fn mark_done(servers: &[Server], prefix: &str) {
+    run_job(servers, prefix, &["--once", "12h"]).await.assert_code(0);
+}
+
+#[track_caller]
+fn suggested_command(ended: &Finished) -> &str {
+    let hint = "remove the mark on the same servers and database: ";
+    let command = ended.err.lines().find_map(|line| Some(line.split_once(hint)?.1));
+    command.unwrap_or_else(|| panic!("no hint is in {ended:?}"))
+}
+
+#[tokio::test]
+async fn pasted_hint_removes_only_its_own_mark_in_shell_with_other_prefix() {
+    let servers = [Server::start()];
+    let is_marked = |prefix| servers[0].get(&format!("{prefix}{KEY}")).is_some();
+    mark_done(&servers, "prod:").await;
+    for prefix in ["staging:", "", "-a:", "it's $HOME:"] {
+        for options in OPTIONS_WITH_HINT {
+            mark_done(&servers, prefix).await;
+            let ended = run_job(&servers, prefix, options).await;
+            let mut shell = isolated_command("/bin/sh");
+            shell.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
+            shell.env("REDLATCH_KEY_PREFIX", "prod:");
+            shell.args(["-c", &format!("{} --yes", suggested_command(&ended))]);
+            run(shell).await.assert_code(0);
+            assert!(!is_marked(prefix) && is_marked("prod:"), "{ended:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn hint_has_prefix_from_environment() {
+    let servers = [Server::start()];
+    mark_done(&servers, "staging:").await;
+    let mut command = redlatch(&servers, &["run", KEY, "true"]);
+    command.env("REDLATCH_KEY_PREFIX", "staging:");
+    let ended = run(command).await;
+    assert_eq!(suggested_command(&ended), "redlatch break --key-prefix=staging: 'a job'");
+}
+
+#[tokio::test]
+async fn hint_omits_password_in_malformed_prefix() {
+    let servers = [Server::start()];
+    let prefix = "lock: REDLATCH_NODES=redis://:hunter2@redis1";
+    mark_done(&servers, prefix).await;
+    for options in OPTIONS_WITH_HINT {
+        let ended = run_job(&servers, prefix, options).await;
+        assert_eq!(suggested_command(&ended), "redlatch break --key-prefix='lock:…' 'a job'");
+        assert!(!ended.err.contains("hunter2") && !ended.err.contains("://"), "{ended:?}");
+    }
+}
