@@ -136,6 +136,8 @@ pub(crate) struct Run {
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
     /// Holder name shown to other clients [default: HOSTNAME-PID]
+    ///
+    /// A name has at most 64 characters and no slash (/), which branch names often contain.
     #[arg(long, value_name = "NAME")]
     holder: Option<String>,
 
