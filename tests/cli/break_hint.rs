@@ -54,13 +54,15 @@ async fn hint_has_prefix_from_environment() {
 }
 
 #[tokio::test]
-async fn hint_omits_password_in_malformed_prefix() {
+async fn hint_cuts_prefix_with_password_and_says_so() {
     let servers = [Server::start()];
     let prefix = "lock: REDLATCH_NODES=redis://:hunter2@redis1";
     mark_done(&servers, prefix).await;
     for options in OPTIONS_WITH_HINT {
         let ended = run_job(&servers, prefix, options).await;
-        assert_eq!(suggested_command(&ended), "redlatch break --key-prefix='lock:…' 'a job'");
+        ended.assert_stderr(
+            "with your full key prefix in place of the shortened one: redlatch break --key-prefix='lock:…' 'a job'",
+        );
         assert!(!ended.err.contains("hunter2") && !ended.err.contains("://"), "{ended:?}");
     }
 }

@@ -230,12 +230,19 @@ fn already_done_message(key: &str, holder: &HolderInfo, options: &Options) -> St
 /// A hint with the command that removes the done mark.
 ///
 /// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
-/// It has no URLs, because they may contain passwords. So may a malformed prefix.
+/// It has no URLs, because they may contain passwords. So may a malformed prefix, but `redact` also shortens some valid ones,
+/// such as `env=prod:`.
 fn remove_mark_hint(key: &str, options: &Options) -> String {
-    let prefix = redact(options.key_prefix.as_deref().unwrap_or_default());
+    let prefix = options.key_prefix.as_deref().unwrap_or_default();
+    let shown = redact(prefix);
+    let caveat = if shown == prefix {
+        ""
+    } else {
+        ", with your full key prefix in place of the shortened one"
+    };
     format!(
-        "remove the mark on the same servers and database: redlatch break --key-prefix={} {}",
-        format::shell_quote(&prefix),
+        "remove the mark on the same servers and database{caveat}: redlatch break --key-prefix={} {}",
+        format::shell_quote(&shown),
         format::shell_quote(key),
     )
 }
