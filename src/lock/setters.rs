@@ -289,9 +289,9 @@ macro_rules! setters {
         /// [`wait_timeout`](Self::wait_timeout) of zero, or replace `acquire` with [`try_acquire`](Self::try_acquire), and
         /// skip the job if the error [`is_contended`](crate::Error::is_contended).
         ///
-        /// A try is repeated after a closed connection, so a short job that several hosts start together can run on them in
-        /// turn. `min_hold` and [`run_once`](crate::LockRequest::run_once) prevent that if their time is more than twice the
-        /// [node timeout](crate::LockManagerBuilder::node_timeout).
+        /// Even a request that does not wait is repeated after a closed connection, so a short job can run on several hosts in
+        /// turn. `min_hold`, or the `keep` of [`run_once`](crate::LockRequest::run_once), prevents that if it is more than twice
+        /// the [node timeout](crate::LockManagerBuilder::node_timeout).
         ///
         /// `min_hold` takes effect only at a release, so the TTL or auto-renewal must still cover the work. The key
         /// expires with its TTL instead if the lock is lost, [forgotten](crate::LockGuard::forget) or [handed
