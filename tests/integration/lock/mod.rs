@@ -5,7 +5,7 @@ mod any_of;
 mod error_kinds;
 mod extend;
 mod hold_limits;
-mod once;
+pub(crate) mod once;
 mod release;
 mod run;
 mod semaphore_contention;

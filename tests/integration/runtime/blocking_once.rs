@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::runtimes::{runtime, threaded};
+use crate::lock::once::{KEEP, assert_done};
 use crate::support::{Fixture, MAX_WAIT, everywhere_outside, secs, with_timeout};
 
 everywhere_outside!(
@@ -25,7 +26,6 @@ everywhere_outside!(
     blocking_run_once_renews_beside_idle_runtime_with_dedicated_runtime,
 );
 
-const KEEP: Duration = secs(86_400);
 /// A TTL that the work can outlast, and that leaves time for a renewal on a loaded machine.
 const SHORT_TTL: Duration = secs(3);
 const STANDBY_VALUE: u32 = 2;
@@ -34,15 +34,9 @@ type WorkResult = Result<u32, &'static str>;
 type Outcome = redlatch::Result<Once<u32, &'static str>>;
 
 /// Waits for the job with a manager of its own, and runs it unless it is done.
-fn standby(fixture: &Fixture) -> Once<u32, &'static str> {
+fn standby(fixture: &Fixture) -> Outcome {
     let request = fixture.manager().lock("k").wait_timeout(MAX_WAIT);
-    request.blocking_run_once(KEEP, |_| Ok(STANDBY_VALUE)).unwrap()
-}
-
-#[track_caller]
-fn assert_done(outcome: &Once<u32, &'static str>) {
-    let Once::Done { retry_after: Some(left) } = outcome else { panic!("{outcome:?}") };
-    assert!(*left > KEEP / 2 && *left <= KEEP, "{left:?}");
+    request.blocking_run_once(KEEP, |_| Ok(STANDBY_VALUE))
 }
 
 /// Work that blocks for longer than [`SHORT_TTL`], and fails if the lock is lost before that.
@@ -76,7 +70,7 @@ fn blocking_run_once_returns_running_while_work_runs_elsewhere(fixture: Fixture)
 fn blocking_run_once_repeats_failed_work(fixture: Fixture) {
     let outcome: Outcome = fixture.manager().lock("k").blocking_run_once(KEEP, |_| Err("full"));
     assert_eq!(outcome.unwrap(), Once::Failed("full"));
-    assert_eq!(standby(&fixture), Once::Ran(STANDBY_VALUE));
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
 
 fn blocking_run_once_repeats_work_that_panicked(fixture: Fixture) {
@@ -84,7 +78,7 @@ fn blocking_run_once_repeats_work_that_panicked(fixture: Fixture) {
     let work = |_: &LockGuard| -> WorkResult { resume_unwind(Box::new(WorkFailed)) };
     let run = || fixture.manager().lock("k").blocking_run_once(KEEP, work);
     assert!(catch_unwind(AssertUnwindSafe(run)).unwrap_err().is::<WorkFailed>());
-    assert_eq!(standby(&fixture), Once::Ran(STANDBY_VALUE));
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
 
 fn blocking_run_once_keeps_standby_out_while_work_outlasts_ttl(fixture: Fixture) {
@@ -110,7 +104,7 @@ fn blocking_run_once_returns_lost_without_mark_if_key_was_deleted(fixture: Fixtu
         Ok(1)
     });
     assert!(matches!(outcome, Err(Error::Lost { reason: LossReason::Taken, .. })), "{outcome:?}");
-    assert_eq!(standby(&fixture), Once::Ran(STANDBY_VALUE));
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
 
 /// The nodes still have the key, so a mark could be set.
@@ -128,7 +122,7 @@ fn blocking_run_once_returns_lost_without_mark_if_manager_closes(fixture: Fixtur
         let is_closed = matches!(outcome, Err(Error::Lost { reason: LossReason::Closed, .. }));
         assert!(is_closed, "{outcome:?}");
     }
-    assert_eq!(standby(&fixture), Once::Ran(STANDBY_VALUE));
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
 
 fn blocking_run_once_fails_in_async_task_but_not_in_spawn_blocking(fixture: Fixture) {
