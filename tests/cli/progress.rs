@@ -31,8 +31,7 @@ async fn plain_run_on_done_marker_exits_immediately_with_hint() {
         ended
             .assert_code(75)
             .assert_stderr(again)
-            .assert_stderr("; to run it again, remove the mark")
-            .assert_stderr(": redlatch break --key-prefix='' 'a job'");
+            .assert_stderr("; to run it again, remove the mark on the same servers and database: redlatch break --key-prefix='' 'a job'");
         assert_eq!(ended.out, "");
     }
     with_timeout(run_on(&servers, &["run", "-E", "3", "a job", "true"])).await.assert_code(3);
