@@ -230,8 +230,10 @@ fn already_done_message(key: &str, holder: &HolderInfo, options: &Options) -> St
 /// A hint with the command that removes the done mark.
 ///
 /// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
-/// It has no URLs, because they may contain passwords. So may a malformed prefix, but `redact` also shortens some valid ones,
-/// such as `env=prod:`.
+/// It has no URLs, because they may contain passwords.
+///
+/// The prefix is redacted, because a malformed one may contain a password too. That also shortens some valid prefixes, such as
+/// `env=prod:`, so the hint then advises using the full one.
 fn remove_mark_hint(key: &str, options: &Options) -> String {
     let prefix = options.key_prefix.as_deref().unwrap_or_default();
     let shown = redact(prefix);
