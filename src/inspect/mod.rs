@@ -2,6 +2,7 @@
 //!
 //! Everything here is read-only, except for [`remove`].
 
+pub(crate) mod evidence;
 pub(crate) mod list;
 mod readers;
 pub(crate) mod remove;

@@ -106,7 +106,9 @@ pub(crate) async fn release_readers(
 
 /// Like [`delete_marks`], but fails if the mark may remain on enough nodes to block an acquire.
 pub(crate) async fn forget_marks(engine: &Engine, key: String) -> Result<usize> {
-    let MarkDeletion { key, deleted_count, errors } = delete_marks(engine, key).await?;
+    // An unfenced lock with a chosen owner token leaves a mark whose only evidence is its expiry.
+    let may_delete = |vote: &NodeVote| vote.expires_in().is_some() || vote.has_lock_evidence();
+    let MarkDeletion { key, deleted_count, errors } = delete_marks(engine, key, may_delete).await?;
     check_majority(engine, errors, &key.name)?;
     Ok(deleted_count)
 }
@@ -120,11 +122,15 @@ pub(crate) struct MarkDeletion {
     errors: Vec<NodeError>,
 }
 
-/// Deletes a kept or done key from every node that has it, even if those are a minority.
+/// Deletes a kept or done key from every node whose vote `may_delete` accepts, even if those are a minority.
 ///
 /// This is safe because a marked key belongs to a released lock, so no holder relies on it for its majority. A held
 /// lock is left untouched.
-pub(crate) async fn delete_marks(engine: &Engine, key: String) -> Result<MarkDeletion> {
+pub(crate) async fn delete_marks(
+    engine: &Engine,
+    key: String,
+    may_delete: fn(&NodeVote) -> bool,
+) -> Result<MarkDeletion> {
     let status = inspect(engine, key.clone()).await?;
     let fencing = engine.settings.fencing(engine.settings.unfenced);
     let key = Arc::new(engine.build_key(key, fencing)?);
@@ -133,7 +139,9 @@ pub(crate) async fn delete_marks(engine: &Engine, key: String) -> Result<MarkDel
         if let Some(error) = vote.error() {
             return Err(error.clone());
         }
-        let Some((value, id, token)) = vote.mark() else { return Ok(false) };
+        let Some((value, id, token)) = vote.mark().filter(|_| may_delete(vote)) else {
+            return Ok(false);
+        };
         let identity = Identity { key: key.clone(), owner: value, attempt_id: id };
         let release = Command::Release { release_id: Some(token), keep_marked: None };
         let response = nodes.client(node).execute(&identity, release).await?;

@@ -10,11 +10,12 @@ use std::time::Duration;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::timeout;
 
-use crate::{Error, LockManager, engine::outage::QuorumHealth, inspect::remove};
+use crate::{Error, LockManager, NodeVote, engine::outage::QuorumHealth, inspect::remove};
 
 // Earlier versions exported the parsers under this name.
 #[cfg(feature = "model")]
 pub use self::parsers as readers;
+pub use crate::inspect::evidence::{KEPT_SUFFIX, host_and_pid};
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
 
@@ -34,13 +35,18 @@ pub fn is_outage(error: &Error) -> bool {
         && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
 }
 
-/// Like [`LockManager::forget_marks`], but a node that fails during the deletion causes no error.
+/// Like [`LockManager::forget_marks`], but for the marks that `may_delete` accepts. A node that fails during the deletion
+/// causes no error.
 ///
 /// # Errors
 ///
 /// As [`LockManager::inspect`].
-pub async fn delete_marks(manager: &LockManager, key: &str) -> Result<usize, Error> {
-    Ok(remove::delete_marks(manager.engine(), key.to_owned()).await?.deleted_count)
+pub async fn delete_marks(
+    manager: &LockManager,
+    key: &str,
+    may_delete: fn(&NodeVote) -> bool,
+) -> Result<usize, Error> {
+    Ok(remove::delete_marks(manager.engine(), key.to_owned(), may_delete).await?.deleted_count)
 }
 
 /// Opens the first connection to each node, and waits until each is open or has failed.

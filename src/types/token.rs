@@ -180,12 +180,16 @@ impl OwnerToken {
         self.0.ends_with(ELLIPSIS)
     }
 
-    /// Whether this stored value is one that redlatch generates, with or without a mark. Some other libraries also
-    /// store 32 hex digits, but not those of a version 4 UUID. Must match holder.lua.
+    /// Whether this stored value is one that redlatch generates, with or without a mark. Must match holder.lua.
     pub(crate) fn is_own_format(&self) -> bool {
-        let is_uuid = is_generated_secret(&self.0)
-            && matches!(self.0.as_bytes()[12..], [b'4', _, _, _, b'8' | b'9' | b'a' | b'b', ..]);
-        is_uuid || self.holder().is_some() || self.mark().is_some() || self.is_reader_list()
+        self.is_uuid() || self.holder().is_some() || self.mark().is_some() || self.is_reader_list()
+    }
+
+    /// Whether this is a generated token without a holder name. Some other libraries also store 32 hex digits, but not
+    /// those of a version 4 UUID.
+    pub(crate) fn is_uuid(&self) -> bool {
+        is_generated_secret(&self.0)
+            && matches!(self.0.as_bytes()[12..], [b'4', _, _, _, b'8' | b'9' | b'a' | b'b', ..])
     }
 
     /// Whether this stored value is that of a shared lock.

@@ -26,7 +26,7 @@ async fn break_frees_lock_and_terminates_its_command() {
 async fn break_without_terminal_requires_yes() {
     let servers = [Server::start()];
     assert!(servers[0].foreign_lock("k", "another", secs(60)));
-    run_on(&servers, &["break", "k"]).await.assert_code(64).assert_stderr("--yes");
+    run_on(&servers, &["break", "--foreign", "k"]).await.assert_code(64).assert_stderr("--yes");
     assert_eq!(servers[0].get("k").as_deref(), Some("another"));
 }
 
@@ -42,13 +42,13 @@ async fn break_of_free_lock_exits_1() {
 #[tokio::test]
 async fn break_removes_lock_of_other_library() {
     let servers = Server::start_many(3);
-    for with_counter in [false, true] {
+    for options in [&["--foreign"][..], &[]] {
         servers.iter().for_each(|server| assert!(server.foreign_lock("k", "another", secs(60))));
-        run_on(&servers, &["break", "--yes", "k"])
+        run_on(&servers, &[&["break", "--yes", "k"], options].concat())
             .await
             .assert_code(0)
             .assert_stdout("broke k, held by another");
-        assert!(servers.iter().all(|server| server.get("k").is_none()), "{with_counter}");
+        assert!(servers.iter().all(|server| server.get("k").is_none()), "{options:?}");
         // Creates a fencing counter for the second iteration.
         run_on(&servers, &["run", "k", "--", "true"]).await.assert_code(0);
     }
@@ -62,7 +62,7 @@ async fn break_removes_key_without_expiry() {
         .await
         .assert_code(0)
         .assert_stdout("k is held by for-ever… with no expiry");
-    let broken = run_on(&servers, &["break", "--yes", "k", "--json"]).await;
+    let broken = run_on(&servers, &["break", "--yes", "--foreign", "k", "--json"]).await;
     let report = &broken.assert_code(0).json()[0];
     assert_eq!(report["outcome"], "broken");
     assert_eq!(report["held_by"], "for-ever…");
@@ -131,7 +131,7 @@ async fn break_leaves_unfinished_attempts_of_one_owner() {
 async fn break_says_why_it_leaves_value_that_is_not_utf8() {
     let servers = [Server::start()];
     servers[0].command(&["EVAL", r"return redis.call('SET', KEYS[1], '\255\254')", "1", "k"]);
-    let ended = run_on(&servers, &["break", "--yes", "k"]).await;
+    let ended = run_on(&servers, &["break", "--yes", "--foreign", "k"]).await;
     ended.assert_code(75).assert_stdout("k cannot be broken, because its value is not UTF-8");
 }
 

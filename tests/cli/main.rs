@@ -23,6 +23,7 @@ mod sentinel_fixture;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod break_foreign;
 mod break_hint;
 mod break_lock;
 #[cfg(target_os = "linux")]

@@ -59,7 +59,7 @@ async fn foreign_key_without_expiry_may_be_data() {
     let servers = [Server::start()];
     run_on(&servers, &["run", "k", "true"]).await.assert_code(0);
     servers[0].command(&["SET", "k", "data"]);
-    for args in [&["list"][..], &["inspect", "k"], &["break", "-y", "k"]] {
+    for args in [&["list"][..], &["inspect", "k"]] {
         run_on(&servers, args)
             .await
             .assert_code(0)

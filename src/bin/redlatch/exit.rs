@@ -40,7 +40,10 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
         "run, lead: the lock was lost while the command ran; the command was terminated if possible",
     ),
     (OS_ERROR, "operating system error"),
-    (HELD, "run: the lock is held (see -E); break: unbreakable, declined, or not held by --holder"),
+    (
+        HELD,
+        "run: the lock is held (see -E); break: foreign, unbreakable, declined, or other holder",
+    ),
     (CONFIG, "doctor: a critical problem was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),

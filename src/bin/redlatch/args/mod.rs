@@ -122,7 +122,7 @@ impl Task {
             Self::Run(run) => slice::from_ref(&run.key),
             Self::Lead(lead) => slice::from_ref(&lead.name),
             Self::Leader { name, .. } => slice::from_ref(name),
-            Self::Inspect { key } | Self::Break { key, .. } => slice::from_ref(key),
+            Self::Inspect { key } | Self::Break(Break { key, .. }) => slice::from_ref(key),
             Self::Watch { keys } => keys,
             _ => &[],
         }
@@ -192,21 +192,11 @@ pub(crate) enum Task {
     /// The exit code is 1 if the lock is free, 75 if it cannot be broken or you decline, and 64 if there is no terminal
     /// for the prompt.
     ///
+    /// A value that may be application data is not deleted, and the exit code is 75: see --foreign.
+    ///
     /// For a shared lock, it releases the readers that it found. Readers that join later keep the lock.
     #[command(after_help = BREAK_EXAMPLES)]
-    Break {
-        /// Name of the lock
-        key: String,
-        /// Break the lock only if the holder with exactly this name has it; otherwise exit with 75, even if it is free
-        ///
-        /// This includes a lock that the holder left with --min-hold or --once. Of a shared lock or a semaphore, only
-        /// the readers or permits with this name are released. A lock without a holder name never matches.
-        #[arg(long, value_name = "NAME")]
-        holder: Option<String>,
-        /// Do not ask for confirmation
-        #[arg(long, short)]
-        yes: bool,
-    },
+    Break(Break),
     /// Check that every server responds
     ///
     /// The exit code is 0 if a majority responds, otherwise 69. With --quiet, only the servers that fail are shown.
@@ -241,6 +231,27 @@ pub(crate) enum Task {
     Man {
         command: Option<String>,
     },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Break {
+    /// Name of the lock
+    pub(crate) key: String,
+    /// Break the lock only if the holder with exactly this name has it; otherwise exit with 75, even if it is free
+    ///
+    /// This includes a lock that the holder left with --min-hold or --once. Of a shared lock or a semaphore, only
+    /// the readers or permits with this name are released. A lock without a holder name never matches.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) holder: Option<String>,
+    /// Delete the key even if it may be application data; check the key prefix first
+    ///
+    /// Needed for the lock of another library, or one with a chosen owner token, if the key has no fencing counter or
+    /// no expiry.
+    #[arg(long)]
+    pub(crate) foreign: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args, Debug)]

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::inspect::{LockReport, format_votes, held_permits, try_held_permits};
 use crate::{
-    args::Options,
+    args::{Break, Options},
     exit::{self, Failure},
     output::{
         self,
@@ -34,25 +34,22 @@ const CONSEQUENCE: &str = "If `redlatch run` holds it, its command is terminated
 /// How many of a semaphore's permits are named.
 const MAX_LISTED_PERMITS: usize = 8;
 
-/// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. With `holder`, breaks only
+/// Breaks the lock that `inspect` finds, but not one that another holder acquires afterwards. With `--holder`, breaks only
 /// what that holder has. Returns the exit code.
 pub(super) async fn break_lock(
-    key: &str,
-    holder: Option<&str>,
-    is_confirmed: bool,
+    args: &Break,
     manager: &LockManager,
     options: &Options,
 ) -> Result<u8, Failure> {
-    let request = Request { is_confirmed, manager, options };
-    match holder {
-        Some(name) => request.break_for_holder(key, name).await,
-        None => request.break_for_anyone(key).await,
+    let request = Request { args, manager, options };
+    match &args.holder {
+        Some(name) => request.break_for_holder(&args.key, name).await,
+        None => request.break_for_anyone(&args.key).await,
     }
 }
 
 struct Request<'a> {
-    /// Whether `--yes` was given.
-    is_confirmed: bool,
+    args: &'a Break,
     manager: &'a LockManager,
     options: &'a Options,
 }
@@ -66,9 +63,7 @@ impl Request<'_> {
             result => result?,
         };
         let outcome = match self.break_whole_lock(key, &status).await? {
-            // The lock is free, but a key that an earlier release left on a minority of the nodes (marked as done, or
-            // kept for a minimum hold time) can still block an acquire.
-            Outcome::NotHeld if delete_marks(self.manager, key).await? > 0 => Outcome::Cleared,
+            Outcome::NotHeld => self.clear_marks(key, &status).await?,
             outcome => outcome,
         };
         let mut report = Report::new(key, outcome, &status, None);
@@ -77,6 +72,24 @@ impl Request<'_> {
             report.permits = permits.into_iter().map(|(key, _)| key).collect();
         }
         Ok(self.print(&report))
+    }
+
+    /// Deletes the marks of a free lock. A key that an earlier release left on a minority of the nodes (marked as done, or
+    /// kept for a minimum hold time) can still block an acquire.
+    async fn clear_marks(&self, key: &str, status: &LockStatus) -> Result<Outcome, Failure> {
+        let mut marks = status.votes().iter().filter(|vote| vote.is_done() || vote.is_kept());
+        let has_foreign_value = !marks.all(NodeVote::has_lock_evidence);
+        let deletes_foreign_value = has_foreign_value && self.args.foreign;
+        if deletes_foreign_value && !self.confirm(key, status, "Delete it there?")? {
+            return Ok(Outcome::Declined);
+        }
+        let may_delete =
+            if deletes_foreign_value { |_: &_| true } else { NodeVote::has_lock_evidence };
+        Ok(match delete_marks(self.manager, key, may_delete).await? {
+            0 if has_foreign_value && !self.args.foreign => Outcome::Foreign,
+            0 => Outcome::NotHeld,
+            _ => Outcome::Cleared,
+        })
     }
 
     /// Breaks the lock, the readers or the semaphore permits that have the holder name `name`.
@@ -136,6 +149,9 @@ impl Request<'_> {
         if !status.is_held() {
             return Ok(Outcome::NotHeld);
         }
+        if !status.has_lock_evidence() && !self.args.foreign {
+            return Ok(Outcome::Foreign);
+        }
         if !self.confirm(key, status, "Break it?")? {
             return Ok(Outcome::Declined);
         }
@@ -150,7 +166,7 @@ impl Request<'_> {
 
     fn confirm(&self, key: &str, status: &LockStatus, question: &str) -> Result<bool, Failure> {
         let lock = LockReport::new(key, status);
-        Ok(self.is_confirmed || confirm(&format!("{lock}\n{question} {CONSEQUENCE}"))?)
+        Ok(self.args.yes || confirm(&format!("{lock}\n{question} {CONSEQUENCE}"))?)
     }
 
     /// Prints `report`, and returns its exit code.
@@ -240,9 +256,6 @@ struct Report {
     /// The readers that were found, if the lock is shared. If some have the name in `--holder`, only those.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     readers: Vec<ReaderInfo>,
-    /// See [`HolderInfo::may_be_data`].
-    #[serde(skip)]
-    may_be_data: bool,
     /// Whether the library has replaced invalid UTF-8 in the key's value, so that no release can match it.
     #[serde(skip)]
     is_binary: bool,
@@ -269,6 +282,8 @@ enum Outcome {
     Gone,
     /// The lock is still held, by the same owner, but the release did not match it.
     Unbreakable,
+    /// The value was not deleted, because there is no evidence that it is a lock.
+    Foreign,
 }
 
 impl Report {
@@ -277,7 +292,6 @@ impl Report {
         Self {
             key: key.to_owned(),
             outcome,
-            may_be_data: holder.may_be_data(),
             is_binary: status
                 .owner_token()
                 .is_some_and(|owner| owner.as_str().contains(char::REPLACEMENT_CHARACTER)),
@@ -296,7 +310,8 @@ impl Report {
             | Outcome::Gone
             | Outcome::OtherHolder
             | Outcome::Declined
-            | Outcome::Unbreakable => exit::HELD,
+            | Outcome::Unbreakable
+            | Outcome::Foreign => exit::HELD,
         }
     }
 
@@ -339,10 +354,10 @@ impl Display for Report {
             Outcome::Gone if !self.readers.is_empty() => {
                 write!(f, "{key} is no longer held by {names}; nothing was broken")
             }
-            Outcome::Broken if self.may_be_data => write!(
+            Outcome::Foreign => write!(
                 f,
-                "broke {key}, held by {holder} with no expiry (not written by redlatch; it may have been application \
-                 data)"
+                "{key} was not deleted, because it may be application data. Check the key prefix first (REDLATCH_KEY_PREFIX \
+                 or --key-prefix). If you are sure that the key is a lock, such as another library's, add --foreign"
             ),
             Outcome::Broken => write!(f, "broke {key}, held by {holder}"),
             Outcome::Declined => write!(f, "left {key} as it was"),

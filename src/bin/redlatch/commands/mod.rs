@@ -102,9 +102,7 @@ async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
             output::until_stdout_closed(watch::watch(&keys, manager, &options)).await
         }
         Task::Inspect { key } => inspect::inspect(&key, manager, &options).await,
-        Task::Break { key, holder, yes } => {
-            break_lock::break_lock(&key, holder.as_deref(), yes, manager, &options).await
-        }
+        Task::Break(args) => break_lock::break_lock(&args, manager, &options).await,
         Task::Ping => Ok(ping::ping(manager, &options).await),
         Task::Doctor => Ok(doctor::doctor(manager, &options, reporter).await),
         // `dispatch` has handled these already.

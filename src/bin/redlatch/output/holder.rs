@@ -7,16 +7,16 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{LockStatus, NodeVote, OwnerToken};
+use redlatch::{
+    LockStatus, NodeVote, OwnerToken,
+    internals::{KEPT_SUFFIX, host_and_pid},
+};
 use serde::Serialize;
 
 use super::{
     format::{self, Timestamp, millis, short_duration},
     readers::{self, ReaderInfo},
 };
-
-/// Earlier versions appended this to the owner token of a key that was kept after its release.
-const LEGACY_KEPT_SUFFIX: &str = ":released";
 
 /// The limits on the length of a holder name.
 const MAX_NAME_CHARS: usize = 64;
@@ -82,7 +82,7 @@ impl HolderInfo {
     }
 
     /// Whether the key may not be a lock at all: another client wrote it, and gave it no expiry.
-    pub(crate) const fn may_be_data(&self) -> bool {
+    const fn may_be_data(&self) -> bool {
         self.details.is_foreign && self.expires_in_ms.is_none()
     }
 
@@ -208,28 +208,18 @@ impl HoldState {
 /// Formats a holder for display: its name, or else the first characters of its owner token. Appends ` (released)` or
 /// ` (done)` if the lock is no longer held.
 pub(crate) fn format_label(holder: Option<&str>, token: &OwnerToken, state: HoldState) -> String {
-    let label = match holder.or_else(|| legacy_name(token)) {
+    let kept_owner = token.as_str().strip_suffix(KEPT_SUFFIX);
+    let label = match holder.or_else(|| host_and_pid(kept_owner.unwrap_or(token.as_str()))) {
         Some(name) => format::printable(name),
         None => format::printable(&token.to_string()),
     };
     let state = match state {
-        HoldState::Held if token.as_str().ends_with(LEGACY_KEPT_SUFFIX) => " (released)",
+        HoldState::Held if kept_owner.is_some() => " (released)",
         HoldState::Held => "",
         HoldState::Kept => " (released)",
         HoldState::Done => " (done)",
     };
     format!("{label}{state}")
-}
-
-/// Extracts `db1-4711` from `db1-4711-0f3c..`, the owner token format of earlier versions of the CLI.
-fn legacy_name(token: &OwnerToken) -> Option<&str> {
-    let token = token.as_str();
-    let (name, secret) =
-        token.strip_suffix(LEGACY_KEPT_SUFFIX).unwrap_or(token).rsplit_once('-')?;
-    let (host, pid) = name.rsplit_once('-')?;
-    let is_secret = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_number = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
-    (!host.is_empty() && is_number && is_secret).then_some(name)
 }
 
 #[cfg(test)]
