@@ -210,11 +210,16 @@ async fn expiry_after_success_is_not_reported_as_lost_lock() {
 
 #[tokio::test]
 async fn exit_0_after_term_int_or_quit_is_not_marked_as_done() {
-    for (signal, is_done) in
-        [(Signal::TERM, false), (Signal::INT, false), (Signal::QUIT, false), (Signal::USR1, true)]
-    {
+    for (signal, code) in [
+        (Signal::TERM, 143),
+        (Signal::INT, 130),
+        (Signal::QUIT, 131),
+        (Signal::HUP, 0),
+        (Signal::USR1, 0),
+    ] {
+        let is_done = code == 0;
         let (servers, workdir) = ([Server::start()], WorkDir::new());
-        let script = "ulimit -c 0; trap 'exit 0' TERM INT QUIT USR1; echo up > up; while test -e up; do sleep 0.02; done";
+        let script = "ulimit -c 0; trap 'exit 0' TERM INT QUIT HUP USR1; echo up > up; while test -e up; do sleep 0.02; done";
         let mut command =
             redlatch(&servers, &["-q", "run", "--once", "1h", "k", "sh", "-c", script]);
         let running = Running::start(workdir.apply_to(&mut command));
@@ -224,10 +229,23 @@ async fn exit_0_after_term_int_or_quit_is_not_marked_as_done() {
         let second = run_on(&servers, &["run", "--once", "1h", "k", "echo", "ran"]).await;
         assert_eq!(second.assert_code(0).out.is_empty(), is_done, "{signal:?}");
         assert_eq!(
-            first.assert_code(0).err.contains("k is not marked as done"),
+            first.assert_code(code).err.contains("k is not marked as done"),
             !is_done,
             "{first:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn job_that_handles_term_keeps_its_exit_code_unless_it_is_0_with_once() {
+    for (task, code) in [(&["run"][..], 0), (&["lead"], 0), (&["run", "--once", "1h"], 3)] {
+        let servers = [Server::start()];
+        let script = format!("trap 'exit {code}' TERM; echo up; sleep 600 & wait");
+        let args = [task, &["k", "sh", "-c", &script]].concat();
+        let mut running = Running::start(&mut redlatch(&servers, &args));
+        running.next_stdout_line().await;
+        running.signal(Signal::TERM);
+        running.finish().await.assert_code(code);
     }
 }
 
@@ -241,7 +259,7 @@ async fn exit_0_with_pending_quit_is_not_marked_as_done() {
     let workdir = WorkDir::new();
     let mut command = redlatch(&servers, &["run", "--once", "1h", "k", "sh", "-c", script]);
     let finished = Running::start(workdir.apply_to(&mut command)).finish().await;
-    finished.assert_code(0).assert_stderr("interrupted by signal 3");
+    finished.assert_code(131).assert_stderr("interrupted by signal 3");
     assert_eq!(servers[0].get("k"), None);
 }
 

@@ -47,7 +47,10 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
     (CONFIG, "doctor: a critical problem was found"),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
-    (SIGNAL_BASE, "run, lead: signal n terminated the command or interrupted a wait"),
+    (
+        SIGNAL_BASE,
+        "run, lead: signal n terminated the command, or interrupted a wait or a --once job",
+    ),
 ];
 
 /// The signal that most recently ended the command or the wait for the lock, or 0 if the command exited normally.

@@ -116,7 +116,7 @@ pub(crate) struct Run {
     ///
     /// If it has, redlatch exits with 0 immediately. If it is running elsewhere, the exit code is 75, unless --wait
     /// sets a time to wait for it. A command that fails may run again. So may a command to which redlatch forwarded
-    /// TERM, INT or QUIT, even if it exits with 0.
+    /// TERM, INT or QUIT: if it exits with 0, the exit code is 128 + n for that signal.
     ///
     /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the --once
     /// time of the run that set it. A skipped run warns if the mark has over 5s more time left than its own --once.

@@ -99,12 +99,13 @@ async fn run_under_lock(
 ) -> u8 {
     let min_hold_end = run.min_hold_beyond_ttl().map(|min_hold| Instant::now() + min_hold);
     match job.run(&guard, signals, reporter).await {
-        Ok(Outcome::Exited { code, exited_with_zero, all_exited, interrupted_by }) => {
+        Ok(Outcome::Exited { mut code, exited_with_zero, all_exited, interrupted_by }) => {
             let mut done_ttl = run.once.filter(|_| exited_with_zero);
             // After TERM, INT or QUIT, exit code 0 means a clean shutdown, not finished work.
             if let (Some(_), Some(signal)) = (done_ttl, interrupted_by) {
                 reporter.emit(&Event::NotDone { key: run.key.clone(), signal: signal.as_raw() });
                 done_ttl = None;
+                code = exit::record_signal(signal);
             }
             // If a process survived KILL, keep the lock, unless the work is complete and is to be marked as done.
             if !all_exited && done_ttl.is_none() {
