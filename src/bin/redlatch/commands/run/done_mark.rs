@@ -1,0 +1,88 @@
+//! What `redlatch run` reports when it finds a done mark.
+
+use std::time::Duration;
+
+use redlatch::internals::config::redact;
+
+use crate::{
+    args::{Options, Run},
+    output::{event::Event, format, holder::HolderInfo, reporter::Reporter},
+};
+
+/// By how much a done mark may exceed `--once` without a warning, for rounding and small steps of a server's clock.
+const MARK_TOLERANCE: Duration = Duration::from_secs(5);
+
+/// Explains that the key holds a done mark, and how to run the command again.
+pub(super) fn already_done_message(key: &str, holder: &HolderInfo, options: &Options) -> String {
+    let name = format::printable(key);
+    let success = holder.success_message();
+    format!("{name} {success}; to run it again, {}", remove_mark_hint(key, options))
+}
+
+/// A hint with the command that removes the done mark.
+///
+/// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
+/// It has no URLs, because they may contain passwords.
+///
+/// The prefix is redacted, because a malformed one may contain a password too. That also shortens some valid prefixes, such as
+/// `env=prod:`, so the hint then advises using the full one.
+fn remove_mark_hint(key: &str, options: &Options) -> String {
+    let prefix = options.key_prefix.as_deref().unwrap_or_default();
+    let shown = redact(prefix);
+    let caveat = if shown == prefix {
+        ""
+    } else {
+        ", with your full key prefix in place of the shortened one"
+    };
+    format!(
+        "remove the mark on the same servers and database{caveat}: redlatch break --key-prefix={} {}",
+        format::shell_quote(&shown),
+        format::shell_quote(key),
+    )
+}
+
+/// Reports that `--once` skipped the command because of a done mark with `remaining` time. Returns the exit code.
+pub(super) fn report_done(
+    run: &Run,
+    remaining: Option<Duration>,
+    options: &Options,
+    reporter: &Reporter,
+) -> u8 {
+    let forgotten_in_ms = remaining.map(format::millis);
+    reporter.emit(&Event::Done { key: run.key.clone(), forgotten_in_ms });
+    let warning =
+        late_skip_warning(run, remaining).or_else(|| long_mark_warning(run, remaining, options));
+    if let Some(message) = warning {
+        reporter.emit(&Event::Warning { message });
+    }
+    0
+}
+
+/// A warning if the done mark has less than a tenth of the `--once` time left. That time is then probably as long as the
+/// interval of the schedule, so that every second run is skipped.
+fn late_skip_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
+    let (done_ttl, remaining) = (run.once?, remaining?);
+    (remaining < done_ttl / 10).then(|| {
+        format!(
+            "skipped {}, whose done mark expires in only {}: if this run was due, set --once to less than the interval \
+             between runs, such as half of it",
+            format::printable(&run.key),
+            format::short_duration(remaining),
+        )
+    })
+}
+
+/// A warning if the done mark has more than the `--once` time left, so that a run with these options cannot have set it.
+fn long_mark_warning(run: &Run, remaining: Option<Duration>, options: &Options) -> Option<String> {
+    let (done_ttl, remaining) = (run.once?, remaining?);
+    (remaining.saturating_sub(done_ttl) > MARK_TOLERANCE).then(|| {
+        format!(
+            "skipped {}, whose done mark lasts another {}, longer than --once {}: if another job uses this key, give each \
+             job its own; if --once was shortened, {}",
+            format::printable(&run.key),
+            format::short_duration(remaining),
+            format::exact_duration(done_ttl),
+            remove_mark_hint(&run.key, options),
+        )
+    })
+}
