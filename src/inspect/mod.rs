@@ -85,7 +85,6 @@ impl Holder {
 }
 
 impl LockStatus {
-    #[cfg(test)]
     pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
         Self::on_nodes(majority_size(votes.len()), votes, |_| false)
     }
@@ -483,8 +482,18 @@ pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> 
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
     let identity = Identity::without_owner(key);
-    let votes = (0..engine.quorum.node_count()).map(|node| read_vote(engine, &identity, node));
-    status_from_votes(engine, &identity, join_all(votes).await)
+    status_from_votes(engine, &identity, read_votes(engine, &identity).await)
+}
+
+/// Reads the state of `key` from the nodes that reply, even if they are a minority.
+pub(crate) async fn inspect_reachable(engine: &Engine, key: String) -> Result<LockStatus> {
+    let key = engine.build_key(key, engine.settings.fencing(engine.settings.unfenced))?;
+    let votes = read_votes(engine, &Identity::without_owner(key.into())).await;
+    Ok(LockStatus::from_votes(votes).with_possible_holders())
+}
+
+async fn read_votes(engine: &Engine, identity: &Identity) -> Vec<NodeVote> {
+    join_all((0..engine.quorum.node_count()).map(|node| read_vote(engine, identity, node))).await
 }
 
 async fn read_vote(engine: &Engine, identity: &Identity, node: usize) -> NodeVote {

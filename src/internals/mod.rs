@@ -10,7 +10,11 @@ use std::time::Duration;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::timeout;
 
-use crate::{Error, LockManager, NodeVote, engine::outage::QuorumHealth, inspect::remove};
+use crate::{
+    Error, LockManager, LockStatus, NodeVote,
+    engine::outage::QuorumHealth,
+    inspect::{self, remove},
+};
 
 // Earlier versions exported the parsers under this name.
 #[cfg(feature = "model")]
@@ -28,11 +32,24 @@ pub const USER_WITHOUT_PASSWORD: &str = crate::transport::url::USER_WITHOUT_PASS
 /// The outage patience of a request that has no wait timeout, unless the manager sets one.
 pub const DEFAULT_OUTAGE_TIMEOUT: Duration = crate::acquire::policy::DEFAULT_OUTAGE_TIMEOUT;
 
+/// How long a fencing counter outlives the last use of its key, unless the manager sets another time.
+pub const DEFAULT_RETENTION: Duration = crate::types::key::DEFAULT_RETENTION;
+
 /// Whether a single attempt failed because too few nodes replied, for a reason that may go away by itself.
 #[must_use]
 pub fn is_outage(error: &Error) -> bool {
     error.is_unavailable()
         && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
+}
+
+/// Like [`LockManager::inspect`], but needs no majority. An owner is the holder if the nodes that failed could complete its
+/// majority.
+///
+/// # Errors
+///
+/// [`Error::Config`] for a key out of range.
+pub async fn inspect_reachable(manager: &LockManager, key: &str) -> Result<LockStatus, Error> {
+    inspect::inspect_reachable(manager.engine(), key.to_owned()).await
 }
 
 /// Like [`LockManager::forget_marks`], but for the marks that `may_delete` accepts. A node that fails during the deletion

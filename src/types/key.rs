@@ -17,7 +17,7 @@ const CHANNEL_SUFFIX: &str = ":released";
 const NAMES_OVERHEAD: usize = 2 * "{}".len() + CHANNEL_SUFFIX.len() + FENCE_SUFFIX.len();
 
 /// How long a counter outlives the last use of its key by default.
-pub(super) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Lower in tests, so that the simulation can let counters expire.
 const MIN_RETENTION: Duration =
     if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(60) };

@@ -38,6 +38,7 @@ mod descendants;
 mod doctor;
 mod doctor_cluster;
 mod exit_codes;
+mod impossible_mark;
 mod inherited;
 mod inspect;
 mod isolation;

@@ -79,7 +79,9 @@ pub(super) async fn run(
             reporter.emit(&Event::NotAcquired { key: run.key, holding: *holder, message });
             run.conflict_exit_code
         }
-        Err(NotAcquired::Done { retry_after }) => report_done(&run, retry_after, options, reporter),
+        Err(NotAcquired::Done { retry_after }) => {
+            report_done(&run, retry_after, manager, options, reporter).await
+        }
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
             exit::record_signal(signal)

@@ -1,0 +1,74 @@
+//! `run --once` fails if it finds a done mark that a run with its options cannot have set.
+
+use crate::process::{Finished, run_on};
+use crate::support::Server;
+
+/// Sets the mark on each server, whichever of them would be slow in a quorum.
+async fn mark_each(servers: &[Server], time: &str) {
+    run_on(&servers[..1], &["run", "--once", time, "k", "true"]).await.assert_code(0);
+    for server in &servers[1..] {
+        for key in ["k", "{k}:fence"] {
+            let (value, ttl) = (servers[0].get(key).unwrap(), servers[0].pttl(key).unwrap());
+            server.command(&["SET", key, &value, "PX", &ttl.as_millis().to_string()]);
+        }
+    }
+}
+
+async fn skip(servers: &[Server], options: &[&str]) -> Finished {
+    let args = [&["-q", "run", "-E", "0"], options, &["k", "echo", "ran"]].concat();
+    let ended = run_on(servers, &args).await;
+    assert_eq!(ended.out, "", "the job must not run");
+    ended
+}
+
+#[tokio::test]
+async fn mark_without_expiry_exits_78_with_hint() {
+    for (count, down) in [(1, 0), (3, 0), (3, 1), (4, 2)] {
+        let servers = Server::start_many(count);
+        mark_each(&servers, "12h").await;
+        servers.iter().for_each(|server| drop(server.command(&["PERSIST", "k"])));
+        servers[..down].iter().for_each(Server::kill);
+        for options in [&["--once", "12h"][..], &["--once", "12h", "--wait", "1m"]] {
+            let ended = skip(&servers, options).await;
+            ended.assert_code(78).assert_stderr("no expiry").assert_stderr("redlatch break");
+        }
+    }
+}
+
+#[tokio::test]
+async fn ordinary_mark_exits_0_while_half_of_servers_are_down() {
+    let servers = Server::start_many(4);
+    mark_each(&servers, "12h").await;
+    servers[..2].iter().for_each(Server::kill);
+    skip(&servers, &["--once", "12h"]).await.assert_code(0).assert_silent();
+}
+
+#[tokio::test]
+async fn mark_exits_0_while_one_server_has_its_expiry() {
+    let servers = Server::start_many(3);
+    mark_each(&servers, "12h").await;
+    servers[1..].iter().for_each(|server| drop(server.command(&["PERSIST", "k"])));
+    skip(&servers, &["--once", "12h"]).await.assert_code(0);
+}
+
+#[tokio::test]
+async fn long_mark_exits_78_only_if_its_run_is_older_than_once() {
+    let servers = Server::start_many(3);
+    mark_each(&servers, "6d").await;
+    skip(&servers, &["--once", "12h"]).await.assert_code(0).assert_stderr("longer than --once");
+    let ended = skip(&servers, &["--once", "1ms"]).await;
+    ended.assert_code(78).assert_stderr("longer than --once").assert_stderr("redlatch break");
+}
+
+/// The counter records when the run started, and expires after a day.
+#[tokio::test]
+async fn long_mark_without_counter_counts_as_one_day_old() {
+    let servers = [Server::start()];
+    mark_each(&servers, "6d").await;
+    servers[0].del("{k}:fence");
+    skip(&servers, &["--once", "12h"]).await.assert_code(78);
+    skip(&servers, &["--once", "2d"]).await.assert_code(0).assert_stderr("longer than --once");
+    // An unfenced lock of the library never had a counter.
+    servers[0].command(&["SET", "k", "\u{1}\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", "KEEPTTL"]);
+    skip(&servers, &["--once", "12h"]).await.assert_code(0).assert_stderr("longer than --once");
+}
