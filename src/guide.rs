@@ -51,6 +51,7 @@ macro_rules! link_definitions {
             "[limits]: crate::guide::configuration#limits\n",
             "[list of readers]: crate::guide::stored_format#the-list-of-readers\n",
             "[log lines]: crate::guide::troubleshooting#log-lines\n",
+            "[lost prefix]: crate::guide::configuration#a-lost-key-prefix\n",
             "[lost job]: crate::guide::troubleshooting#messages-of-the-command\n",
             "[lost nodes]: crate::guide::operations#when-nodes-are-lost\n",
             "[managed]: crate::guide::compatibility#managed-services\n",

@@ -1,6 +1,7 @@
 //! Reads settings from `REDLATCH_*` environment variables and from files. The crate and the CLI share this code, so
 //! that a service and its cron jobs interpret the same environment in the same way.
 
+mod lost_prefix;
 pub(crate) mod parse;
 pub(crate) mod redact;
 pub mod time;
@@ -17,6 +18,7 @@ use std::{
 };
 
 pub use self::{
+    lost_prefix::LostPrefix,
     parse::{decode, read, urls},
     redact::{redact, redact_trailing},
     unexpanded::unexpanded_variable,
@@ -105,15 +107,20 @@ pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
 }
 
 /// Returns the unrecognized variables that start with `REDLATCH_`, in any letter case. They deserve a warning, because
-/// a misspelt setting has no effect. For example, a host without the key prefix does not share locks with the other
-/// hosts.
+/// a misspelt setting has no effect.
 #[must_use]
 pub fn unknown_variables() -> Vec<String> {
-    let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
-    let mut unknown: Vec<_> =
-        names.filter(|name| is_unknown_variable(name)).map(|name| redact(&name)).collect();
+    let mut unknown: Vec<_> = unknown_variables_with_values().map(|(name, _)| name).collect();
     unknown.sort();
     unknown
+}
+
+/// The redacted name and the value of each unknown variable.
+fn unknown_variables_with_values() -> impl Iterator<Item = (String, String)> {
+    env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_string_lossy();
+        is_unknown_variable(&name).then(|| (redact(&name), value.to_string_lossy().into_owned()))
+    })
 }
 
 fn is_unknown_variable(name: &str) -> bool {

@@ -5,7 +5,7 @@ use super::{LockManager, builder::LockManagerBuilder};
 use crate::node::certificates::Certificates;
 use crate::{
     config::{
-        odd_prefix, unexpanded_variable, unknown_variables,
+        LostPrefix, odd_prefix, unknown_variables,
         vars::{
             KEY_PREFIX, NODE_TIMEOUT, NODES, OUTAGE_PATIENCE, PASSWORD_COMMAND, RESTART_QUARANTINE,
             TLS_CA, TLS_CERT, TLS_KEY,
@@ -36,11 +36,12 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if `REDLATCH_NODES` is not set, or a variable has an invalid value. The message names the
-    /// variable.
+    /// [`Error::Config`] if `REDLATCH_NODES` is not set, a variable has an invalid value, or
+    /// [the key prefix is lost](crate::guide::configuration#a-lost-key-prefix). The message names the variable.
     pub fn from_env() -> Result<Self> {
-        // The other variables have been validated already, so any remaining error concerns the nodes.
         let builder = LockManagerBuilder::from_env()?;
+        builder.check_lost_prefix()?;
+        // The other variables have been validated already, so any remaining error concerns the nodes.
         builder.build().map_err(|error| with_variable_name(NODES.name, error))
     }
 }
@@ -81,10 +82,14 @@ impl LockManagerBuilder {
         })?;
         let nodes = Node::list(&nodes).map_err(|error| with_variable_name(NODES.name, error))?;
         let mut builder = LockManager::quorum(with_certificates(nodes)?);
-        if let Some(prefix) = KEY_PREFIX.read()? {
-            check_prefix(&prefix)?;
+        let prefix = KEY_PREFIX.read()?;
+        if let Some(prefix) = &prefix {
+            if let Some(problem) = odd_prefix(prefix) {
+                return Err(Error::config(format!("{} {problem}", KEY_PREFIX.name)));
+            }
             builder = builder.key_prefix(prefix).validate_after(KEY_PREFIX.name)?;
         }
+        builder.lost_prefix = LostPrefix::from_env(prefix.as_deref());
         if let Some(max_ttl) = RESTART_QUARANTINE.read()? {
             // No TTL may exceed the quarantine, so make the quarantine the default TTL too.
             builder.settings.ttl = max_ttl;
@@ -105,22 +110,6 @@ impl LockManagerBuilder {
         self.settings.check().map_err(|error| with_variable_name(variable, error))?;
         Ok(self)
     }
-}
-
-/// Applies the CLI's checks to a key prefix: rejects leftover env file syntax, and warns about an unexpanded variable.
-fn check_prefix(prefix: &str) -> Result<()> {
-    if let Some(problem) = odd_prefix(prefix) {
-        return Err(Error::config(format!("{} {problem}", KEY_PREFIX.name)));
-    }
-    if let Some(unexpanded) = unexpanded_variable(prefix) {
-        logging::warn!(
-            target: targets::MANAGER,
-            variable = KEY_PREFIX.name,
-            unexpanded,
-            "unexpanded variable in the key prefix"
-        );
-    }
-    Ok(())
 }
 
 /// Configures every node with the certificate files named by the `REDLATCH_TLS_*` variables.

@@ -47,6 +47,7 @@ mod lead;
 mod leftovers;
 mod list;
 mod loss;
+mod lost_prefix;
 mod messages;
 mod min_hold;
 mod nested;

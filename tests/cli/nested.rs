@@ -88,8 +88,8 @@ async fn wait_for_enclosing_lock_warns_once_even_with_quiet() {
 async fn wait_for_same_key_under_other_prefix_does_not_warn() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());
     let _holder = start_reader(&servers, &workdir, "").await;
-    let args =
-        ["--key-prefix=app:", "run", "k", "redlatch", "--node-timeout=10s", "run", "k", "true"];
+    let inner = ["redlatch", "--key-prefix=", "--node-timeout=10s", "run", "k", "true"];
+    let args = [&["--key-prefix=app:", "run", "k"], &inner[..]].concat();
     let mut running = Running::start(&mut redlatch(&servers, &args));
     running.wait_for_stderr("waiting for k").await;
     fs::write(workdir.path("go"), "").unwrap();

@@ -44,14 +44,14 @@ async fn doctor_lists_warnings_about_settings_as_findings() {
     let url = format!("{}?key_prefix=app:", server.url());
     let doctor = |args: &[&str]| {
         let mut command = redlatch(&[], &[&["--nodes", &url, "doctor"], args].concat());
-        command.env("REDLATCH_PREFIX", "app:");
+        command.env("REDLATCH_TIMEOUT", "1s");
         run(command)
     };
     let ended = doctor(&[]).await;
     ended
         .assert_code(0)
         .assert_stdout("the parameter `key_prefix` [setting]\n")
-        .assert_stdout("warning: unknown environment variable REDLATCH_PREFIX");
+        .assert_stdout("warning: unknown environment variable REDLATCH_TIMEOUT");
     assert!(!ended.out.contains("no problems found"), "{ended:?}");
     let ended = doctor(&["--json"]).await;
     let checks: Vec<_> = ended.json().iter().map(|finding| finding["check"].clone()).collect();

@@ -4,7 +4,7 @@
 
 use std::env;
 
-use redlatch::{Error, LockManager, Node};
+use redlatch::{Error, LockManager, LockManagerBuilder, Node};
 use tokio::process::Command;
 
 use crate::support::{Server, Trace, with_timeout};
@@ -36,7 +36,10 @@ async fn service_child_process() {
     }
     let trace = Trace::start();
     let locked = async {
-        let manager = LockManager::from_env()?;
+        let manager = match env::var(OWN_PREFIX) {
+            Ok(prefix) => LockManagerBuilder::from_env()?.key_prefix(prefix).build()?,
+            Err(_) => LockManager::from_env()?,
+        };
         let guard = manager.lock("k").acquire().await?;
         let ttl = guard.ttl();
         guard.forget();
@@ -52,6 +55,8 @@ async fn service_child_process() {
 }
 
 const SERVICE: &str = "REDLATCH_TEST_SERVICE";
+/// If this variable is set, the service passes its value to `key_prefix`.
+const OWN_PREFIX: &str = "REDLATCH_TEST_OWN_PREFIX";
 
 #[tokio::test]
 async fn key_prefix_ignores_quotes_bom_and_line_endings() {
@@ -65,15 +70,31 @@ async fn key_prefix_ignores_quotes_bom_and_line_endings() {
 }
 
 #[tokio::test]
-async fn unexpanded_variable_in_prefix_warns_and_is_used_literally() {
+async fn lost_prefix_is_config_error_unless_program_sets_prefix() {
     let server = Server::start();
     let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
-    for (prefix, warnings) in [("${STAGE}:", 1), ("app:$(STAGE):", 1), ("{STAGE}:", 0)] {
-        let output = service_output(&[nodes, timeout, ("REDLATCH_KEY_PREFIX", prefix)]).await;
-        let fields = r#""unexpanded": "STAGE", "variable": "REDLATCH_KEY_PREFIX""#;
-        assert_eq!(output.matches(fields).count(), warnings, "{output}");
-        assert!(server.pttl(&format!("{prefix}k")).is_some(), "{prefix}");
+    for (name, value, in_effect) in [
+        ("REDLATCH_PREFIX", "app:", ""),
+        ("REDLATCH_KEY_PREFIX", "${STAGE}:", "${STAGE}:"),
+        ("REDLATCH_KEY_PREFIX", "app:$(STAGE):", "app:$(STAGE):"),
+    ] {
+        let error = service(&[nodes, timeout, (name, value)]).await;
+        assert!(error.contains(name) && error.contains("`key_prefix`"), "{error}");
+        assert!(!error.contains("REDLATCH_NODES"), "{error}");
+        let result = service(&[nodes, timeout, (name, value), (OWN_PREFIX, in_effect)]).await;
+        assert_eq!(result, "locked for 30s");
+        assert!(server.pttl(&format!("{in_effect}k")).is_some(), "{value}");
     }
+}
+
+#[tokio::test]
+async fn unknown_variable_beside_valid_prefix_only_warns() {
+    let server = Server::start();
+    let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
+    let variables = [nodes, timeout, ("REDLATCH_KEY_PREFIX", "{app}:"), ("REDLATCH_PREFIX", "a")];
+    let output = service_output(&variables).await;
+    assert!(output.contains(r#""variable": "REDLATCH_PREFIX""#), "{output}");
+    assert!(server.pttl("{app}:k").is_some(), "{output}");
 }
 
 #[tokio::test]

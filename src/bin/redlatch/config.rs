@@ -9,8 +9,8 @@ use redlatch::{
     internals::{
         Certificates,
         config::{
-            NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable, unknown_variables, urls,
-            vars,
+            LostPrefix, NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable,
+            unknown_variables, urls, vars,
         },
     },
 };
@@ -19,6 +19,7 @@ use tokio::select;
 
 use crate::{
     args::{AuthArgs, Cli, Options, Task},
+    enclosing::EnclosingLocks,
     exit::Failure,
     output::{
         format::{exact_duration, printable},
@@ -29,7 +30,7 @@ use crate::{
     standby,
 };
 
-const KEY_PREFIX_OPTION: &str = "--key-prefix";
+pub(crate) const KEY_PREFIX_OPTION: &str = "--key-prefix";
 /// A node timeout above this causes a warning.
 const LONG_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The byte order mark and the zero-width space, which are neither white space nor control characters.
@@ -54,20 +55,15 @@ impl Options {
         self.outage_patience = vars::OUTAGE_PATIENCE.overridden_by(self.outage_patience)?;
         self.restart_quarantine =
             vars::RESTART_QUARANTINE.overridden_by(self.restart_quarantine)?;
-        let setting = match &self.key_prefix {
-            Some(prefix) => {
-                check_name(KEY_PREFIX_OPTION, prefix)?;
-                KEY_PREFIX_OPTION
-            }
-            None => {
-                self.key_prefix = vars::KEY_PREFIX.read()?;
-                self.key_prefix.as_deref().map_or(Ok(()), check_prefix_var)?;
-                vars::KEY_PREFIX.name
-            }
+        let Some(prefix) = &self.key_prefix else {
+            self.key_prefix = vars::KEY_PREFIX.read()?;
+            self.lost_prefix = LostPrefix::from_env(self.key_prefix.as_deref());
+            return self.key_prefix.as_deref().map_or(Ok(()), check_prefix_var);
         };
-        if let Some(name) = self.key_prefix.as_deref().and_then(unexpanded_variable) {
+        check_name(KEY_PREFIX_OPTION, prefix)?;
+        if let Some(name) = unexpanded_variable(prefix) {
             let message = format!(
-                "{setting} has an unexpanded variable, {name}: hosts that expand it use different locks; stop all \
+                "{KEY_PREFIX_OPTION} has an unexpanded variable, {name}: hosts that expand it use different locks; stop all \
                  clients of the locks for the longest TTL or minimum hold, and write its value instead; a run-once job \
                  can then run again"
             );
@@ -234,6 +230,12 @@ fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     };
     let nodes = urls.iter().enumerate().map(open).collect();
     options.nodes = urls.into_iter().map(|(_, url)| url).collect();
+    if matches!(source, UrlSource::Variable)
+        && options.key_prefix.is_none()
+        && EnclosingLocks::from_env().has_prefix_for(&options.nodes)
+    {
+        options.lost_prefix.get_or_insert(LostPrefix::NotInherited);
+    }
     nodes
 }
 

@@ -4,39 +4,72 @@
 //! environment. Owner tokens are random, so a fingerprint matches only that one lock, and only while the servers still
 //! have it. Servers, key prefixes and keys need not be compared, and a stale variable has no effect.
 //!
-//! Mutual exclusion does not depend on the variable. It only lets a reader go before a waiting writer.
+//! These fingerprints do not affect mutual exclusion. They only let a reader go before a waiting writer.
+//!
+//! If a process has a key prefix and passes on its nodes, it adds a fingerprint of those too, so that a nested process can
+//! detect that it lacks the prefix. The prefix itself is not exported, because that would move the locks of a job that uses
+//! `from_env`.
 
 use std::env;
 
-use redlatch::{LockGuard, LockStatus, OwnerToken};
+use redlatch::{LockGuard, LockStatus, Node, OwnerToken};
 
-/// The fingerprints, outermost first and separated by commas. The name does not start with `REDLATCH_`, because earlier
-/// versions would warn about an unknown setting.
+/// The fingerprints, outermost first and separated by commas. The name does not start with `REDLATCH_`, because it is not a
+/// setting.
 const VARIABLE: &str = "INSIDE_REDLATCH";
+/// Precedes the fingerprint of the nodes. Only the directly enclosing process's is passed on.
+const PREFIXED_NODES: &str = "prefixed:";
 /// Keeps the variable from growing without limit if each job starts its successor.
 const MAX_DEPTH: usize = 32;
 const FINGERPRINT_DIGITS: usize = 16;
 
+/// The nodes that a job gets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PassedNodes<'a> {
+    pub(crate) urls: &'a [String],
+    /// Whether this process locks on them with a key prefix.
+    pub(crate) has_prefix: bool,
+}
+
 /// The fingerprints of the enclosing locks.
 #[derive(Debug)]
-pub(crate) struct EnclosingLocks(Vec<String>);
+pub(crate) struct EnclosingLocks {
+    owners: Vec<String>,
+    prefixed_nodes: Option<String>,
+}
 
 impl EnclosingLocks {
     pub(crate) fn from_env() -> Self {
         let value = env::var(VARIABLE).unwrap_or_default();
-        let fingerprints = value.split(',').filter(|text| text.len() == FINGERPRINT_DIGITS);
-        Self(fingerprints.map(str::to_owned).collect())
+        let owners = value.split(',').filter(|text| text.len() == FINGERPRINT_DIGITS);
+        let prefixed_nodes = value.split(',').find_map(|text| text.strip_prefix(PREFIXED_NODES));
+        Self {
+            owners: owners.map(str::to_owned).collect(),
+            prefixed_nodes: prefixed_nodes.map(str::to_owned),
+        }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.owners.is_empty()
     }
 
     /// The name and value of the variable for a job that runs under `guard`.
-    pub(crate) fn job_variable(&self, guard: &LockGuard) -> (&'static str, String) {
-        let mut fingerprints = self.0[self.0.len().saturating_sub(MAX_DEPTH - 1)..].to_vec();
-        fingerprints.push(fingerprint(guard.owner_token()));
-        (VARIABLE, fingerprints.join(","))
+    pub(crate) fn job_variable(
+        &self,
+        guard: &LockGuard,
+        nodes: Option<PassedNodes<'_>>,
+    ) -> (&'static str, String) {
+        let mut entries = self.owners[self.owners.len().saturating_sub(MAX_DEPTH - 1)..].to_vec();
+        entries.push(fingerprint(guard.owner_token().as_str()));
+        if let Some(PassedNodes { urls, has_prefix: true }) = nodes {
+            entries.push(format!("{PREFIXED_NODES}{}", nodes_fingerprint(urls)));
+        }
+        (VARIABLE, entries.join(","))
+    }
+
+    /// Whether the enclosing process has passed on `urls`, and has a key prefix.
+    pub(crate) fn has_prefix_for(&self, urls: &[String]) -> bool {
+        self.prefixed_nodes.as_ref().is_some_and(|passed| *passed == nodes_fingerprint(urls))
     }
 
     /// Whether an enclosing process is one of the readers in `status`.
@@ -50,13 +83,19 @@ impl EnclosingLocks {
     }
 
     fn has_owner(&self, status: &LockStatus) -> bool {
-        !self.is_empty()
-            && status.owner_token().is_some_and(|owner| self.0.contains(&fingerprint(owner)))
+        let is_enclosing = |owner: &OwnerToken| self.owners.contains(&fingerprint(owner.as_str()));
+        !self.is_empty() && status.owner_token().is_some_and(is_enclosing)
     }
 }
 
-/// The first digits of the token's SHA-1, which redis-rs offers only as the hash of a script. The token itself would
+/// Covers the addresses and databases, but not the passwords, which could be guessed from a hash in a log.
+fn nodes_fingerprint(urls: &[String]) -> String {
+    let places = urls.iter().filter_map(|url| Some(Node::open(url).ok()?.place()));
+    fingerprint(&places.collect::<Vec<_>>().join(" "))
+}
+
+/// The first digits of the text's SHA-1, which redis-rs offers only as the hash of a script. An owner token itself would
 /// let the job release the lock.
-fn fingerprint(owner: &OwnerToken) -> String {
-    redis::Script::new(owner.as_str()).get_hash().chars().take(FINGERPRINT_DIGITS).collect()
+fn fingerprint(text: &str) -> String {
+    redis::Script::new(text).get_hash().chars().take(FINGERPRINT_DIGITS).collect()
 }

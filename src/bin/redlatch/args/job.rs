@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use redlatch::internals::config::time;
 
 use super::Options;
-use crate::{exit, output::holder};
+use crate::{enclosing::PassedNodes, exit, output::holder};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
@@ -154,8 +154,7 @@ pub(crate) struct JobArgs {
     /// Remove REDLATCH_NODES, which may contain passwords, from the command's environment
     ///
     /// By default, the command gets the server URLs in that variable, unless they came from --nodes-file, so that it
-    /// can call `redlatch` itself. Other options, such as --key-prefix, are not passed on. Set their variables instead,
-    /// or the inner `redlatch` uses different locks.
+    /// can call `redlatch` itself. Other options, such as --key-prefix, are not passed on. Set their variables instead.
     #[arg(long)]
     hide_nodes: bool,
 
@@ -185,11 +184,12 @@ impl JobArgs {
         self.holder.clone().unwrap_or_else(holder::default_name)
     }
 
-    /// The value of `REDLATCH_NODES` for the job, or `None` if the variable is to be removed.
-    pub(crate) fn nodes(&self, options: &Options) -> Option<String> {
+    /// The nodes for the job's `REDLATCH_NODES`, or `None` if the variable is to be removed.
+    pub(crate) fn nodes<'a>(&self, options: &'a Options) -> Option<PassedNodes<'a>> {
         // An operator who keeps passwords in a file does not want them in the environment of every job.
         let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
-        (!is_hidden).then(|| options.nodes.join(","))
+        let has_prefix = options.key_prefix.as_ref().is_some_and(|prefix| !prefix.is_empty());
+        (!is_hidden).then_some(PassedNodes { urls: &options.nodes, has_prefix })
     }
 }
 

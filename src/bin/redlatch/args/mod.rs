@@ -6,7 +6,7 @@ use std::{num::NonZeroUsize, path::PathBuf, slice, time::Duration};
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 use clap_complete::Shell;
-use redlatch::internals::config::time;
+use redlatch::internals::config::{LostPrefix, time};
 
 pub(crate) use self::job::{ForwardTo, Lead, Run};
 use crate::exit;
@@ -67,6 +67,10 @@ pub(crate) struct Options {
     /// Prefix of every key in Redis; must be the same for all processes that share locks [env: REDLATCH_KEY_PREFIX]
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) key_prefix: Option<String>,
+
+    /// Set when the settings are loaded.
+    #[arg(skip)]
+    pub(crate) lost_prefix: Option<LostPrefix>,
 
     /// Timeout for each request to a server [default: 500ms] [env: REDLATCH_NODE_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]

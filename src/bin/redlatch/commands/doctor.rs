@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::{
     args::Options,
+    config::KEY_PREFIX_OPTION,
     exit,
     output::{self, event::Event, format::printable, reporter::Reporter, settings::SharedSettings},
 };
@@ -25,7 +26,11 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
     let server_findings = shown.into_iter().map(FindingView::new);
     let setting_findings =
         warnings.iter().map(|warning| FindingView::from_setting_warning(warning));
-    let findings: Vec<_> = server_findings.chain(setting_findings).collect();
+    let lost_prefix = options.lost_prefix.as_ref();
+    let lost_prefix = lost_prefix.map(|lost| (lost.to_string(), lost.advice(KEY_PREFIX_OPTION)));
+    let prefix_finding =
+        lost_prefix.iter().map(|(problem, advice)| FindingView::from_lost_prefix(problem, advice));
+    let findings: Vec<_> = prefix_finding.chain(server_findings).chain(setting_findings).collect();
     // `options` already includes the values from the environment and from `--nodes-file`.
     let key_prefix = options.key_prefix.as_deref().unwrap_or_default();
     let settings = SharedSettings::new(&options.nodes, key_prefix, options.restart_quarantine);
@@ -48,7 +53,7 @@ pub(super) async fn doctor(manager: &LockManager, options: &Options, reporter: &
         || preflight.findings().iter().filter(|finding| finding.severity() == Severity::Critical);
     match critical_findings().any(|finding| finding.check() == "no-answer") {
         true => exit::UNAVAILABLE,
-        false if critical_findings().next().is_some() => exit::CONFIG,
+        false if critical_findings().next().is_some() || lost_prefix.is_some() => exit::CONFIG,
         false => 0,
     }
 }
@@ -85,6 +90,18 @@ impl<'a> FindingView<'a> {
             problem: finding.problem(),
             consequence: finding.consequence(),
             advice: finding.advice(),
+        }
+    }
+
+    fn from_lost_prefix(problem: &'a str, advice: &'a str) -> Self {
+        Self {
+            severity: Severity::Critical.to_string(),
+            check: "key-prefix",
+            node: None,
+            problem,
+            consequence: "this host would not share the locks of a host with the intended prefix, so the other \
+                          subcommands exit with 64",
+            advice,
         }
     }
 

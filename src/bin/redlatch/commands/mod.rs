@@ -73,7 +73,13 @@ fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login
     config::warn_long_node_timeout(&cli.options, reporter);
     cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
     let login = cli.options.access.load_login()?;
-    Ok((config::build_manager(cli, &login)?, login))
+    let manager = config::build_manager(cli, &login)?;
+    match &cli.options.lost_prefix {
+        Some(lost) if !matches!(cli.task, Task::Doctor) => {
+            Err(Failure::Usage(lost.message(config::KEY_PREFIX_OPTION)))
+        }
+        _ => Ok((manager, login)),
+    }
 }
 
 async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {

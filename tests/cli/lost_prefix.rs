@@ -1,0 +1,92 @@
+//! A key prefix that was meant, but would not take effect.
+
+use crate::process::{Finished, redlatch, run, run_on};
+use crate::support::Server;
+
+const MISTAKES: [(&str, &str); 6] = [
+    ("REDLATCH_PREFIX", "app:"),
+    ("redlatch_key_prefix", "app:"),
+    ("\u{feff}REDLATCH_KEY_PREFIX", "app:"),
+    ("REDLATCH_KEY_PREFIX", "${STAGE}:"),
+    ("REDLATCH_KEY_PREFIX", "app:$(STAGE):"),
+    ("REDLATCH_KEY_PREFIX", "$STAGE:"),
+];
+
+async fn run_with(servers: &[Server], variables: &[(&str, &str)], args: &[&str]) -> Finished {
+    let mut command = redlatch(servers, args);
+    command.envs(variables.iter().copied());
+    run(command).await
+}
+
+#[tokio::test]
+async fn lost_prefix_exits_64_before_connecting() {
+    let servers = [Server::start()];
+    let accepted = servers[0].accepted();
+    let per_query = servers[0].accepted() - accepted;
+    for mistake in MISTAKES {
+        for args in [&["run", "k", "true"][..], &["lead", "k", "true"], &["break", "-y", "k"]] {
+            let ended = run_with(&servers, &[mistake], args).await;
+            ended.assert_code(64).assert_stderr("--key-prefix").assert_stderr("stop all");
+        }
+    }
+    assert_eq!(servers[0].accepted(), accepted + 2 * per_query);
+}
+
+#[tokio::test]
+async fn doctor_reports_lost_prefix_as_critical() {
+    let servers = [Server::start()];
+    for mistake in MISTAKES {
+        let ended = run_with(&servers, &[mistake], &["doctor", "-q", "--json"]).await;
+        let finding = &ended.assert_code(78).json()[0];
+        assert_eq!([&finding["severity"], &finding["check"]], ["critical", "key-prefix"]);
+    }
+    let nested = run_on(&servers, &["--key-prefix=app:", "run", "k", "redlatch", "doctor"]).await;
+    nested.assert_code(78).assert_stdout("[key-prefix]");
+}
+
+#[tokio::test]
+async fn explicit_prefix_keeps_locks_of_hosts_that_share_mistake() {
+    let servers = [Server::start()];
+    for (name, value) in MISTAKES {
+        let prefix = if name == "REDLATCH_KEY_PREFIX" { value } else { "" };
+        let args = ["--key-prefix", prefix, "run", "--min-hold", "1h", "k", "true"];
+        run_with(&servers, &[(name, value)], &args).await.assert_code(0);
+        assert!(servers[0].get(&format!("{prefix}k")).is_some());
+        servers[0].command(&["FLUSHALL"]);
+    }
+}
+
+#[tokio::test]
+async fn unknown_variable_that_loses_no_prefix_only_warns() {
+    let servers = [Server::start()];
+    for variables in [
+        &[("REDLATCH_PREFIX", "")][..],
+        &[("REDLATCH_PREFIX", "\"\"\r")],
+        &[("REDLATCH_PREFIX", "app:"), ("REDLATCH_KEY_PREFIX", "app:")],
+        &[("REDLATCH_KEY_NAME", "app:")],
+    ] {
+        let ended = run_with(&servers, variables, &["run", "k", "true"]).await;
+        ended.assert_code(0).assert_stderr("unknown environment variable");
+    }
+}
+
+#[tokio::test]
+async fn nested_command_exits_64_only_if_it_inherits_nodes_without_their_prefix() {
+    let (servers, other) = ([Server::start()], Server::start());
+    let (same, other) = (servers[0].url(), other.url());
+    let variables = [("REDLATCH_NODE_TIMEOUT", "10s"), ("SAME", &same), ("OTHER", &other)];
+    for (script, code) in [
+        ("redlatch run j true", 64),
+        ("redlatch --key-prefix=b: run j redlatch inspect j", 64),
+        ("test -z \"${REDLATCH_KEY_PREFIX+set}\"", 0),
+        ("REDLATCH_KEY_PREFIX=app: redlatch run j true", 0),
+        ("redlatch --key-prefix= run j redlatch run i true", 0),
+        ("redlatch --nodes $SAME run j true", 0),
+        ("REDLATCH_NODES=$OTHER redlatch run j true", 0),
+    ] {
+        for task in ["run", "lead"] {
+            let args = ["--key-prefix=app:", task, "k", "sh", "-c", script];
+            run_with(&servers, &variables, &args).await.assert_code(code);
+        }
+    }
+}
