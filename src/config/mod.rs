@@ -6,6 +6,7 @@ pub(crate) mod parse;
 pub(crate) mod redact;
 pub mod time;
 pub(crate) mod unexpanded;
+mod url_list;
 pub mod vars;
 
 use std::{
@@ -19,9 +20,10 @@ use std::{
 
 pub use self::{
     lost_prefix::LostPrefix,
-    parse::{decode, read, urls},
+    parse::{decode, read},
     redact::{redact, redact_trailing},
     unexpanded::unexpanded_variable,
+    url_list::urls,
 };
 use crate::error::{Error, Result};
 

@@ -21,7 +21,7 @@ use redis::RedisConnectionInfo;
 
 use self::memory::Store;
 use crate::{
-    config::parse::urls,
+    config::urls,
     error::{Error, NodeError, Result},
     protocol::error::Failure,
     transport::{Connector, tls_provider, url},
