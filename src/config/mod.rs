@@ -23,7 +23,7 @@ pub use self::{
     parse::{decode, read},
     redact::{redact, redact_trailing},
     unexpanded::unexpanded_variable,
-    url_list::urls,
+    url_list::{ListSource, urls},
 };
 use crate::error::{Error, Result};
 

@@ -21,7 +21,7 @@ use redis::RedisConnectionInfo;
 
 use self::memory::Store;
 use crate::{
-    config::urls,
+    config::{ListSource, urls},
     error::{Error, NodeError, Result},
     protocol::error::Failure,
     transport::{Connector, tls_provider, url},
@@ -350,9 +350,11 @@ impl Node {
     /// # Errors
     ///
     /// [`Error::Config`] if a URL is invalid, or needs a feature that is not enabled. If there
-    /// are several URLs, the message identifies which.
+    /// are several URLs, the message identifies which. Also if the list
+    /// [looks incomplete](crate::guide::configuration#environment), as `redis://a,` does.
     pub fn list(text: &str) -> Result<Vec<Self>> {
-        let mut nodes: Vec<_> = urls(text).into_iter().map(|(_, url)| Self::open(url)).collect();
+        let mut nodes: Vec<_> =
+            urls(text, ListSource::Value)?.into_iter().map(|(_, url)| Self::open(url)).collect();
         prefix_errors_with_position(&mut nodes);
         nodes.into_iter().collect()
     }

@@ -24,6 +24,35 @@ async fn nodes_are_set_by_option_or_variable() {
 }
 
 #[tokio::test]
+async fn list_that_lacks_url_is_refused() {
+    let (url, workdir) = ("redis://:hunter2@127.0.0.1:1", WorkDir::new());
+    for (list, code_in_file) in
+        [("A,", 69), ("A; ", 69), ("A,,", 64), ("A,,redis://127.0.0.1:2", 64)]
+    {
+        let list = list.replace('A', url);
+        let mut by_variable = bare_command(&["doctor"]);
+        by_variable.env("REDLATCH_NODES", &list);
+        for command in [by_variable, bare_command(&["--nodes", &list, "ping"])] {
+            let ended = run(command).await;
+            ended.assert_code(64).assert_stderr("a URL may be missing");
+            assert!(!ended.err.contains("hunter2"), "{ended:?}");
+        }
+        std::fs::write(workdir.path("nodes"), list).unwrap();
+        let mut by_file = bare_command(&["--nodes-file", "nodes", "ping"]);
+        workdir.apply_to(&mut by_file);
+        run(by_file).await.assert_code(code_in_file);
+    }
+}
+
+#[tokio::test]
+async fn password_with_adjacent_separators_logs_in() {
+    let server = Server::start();
+    let url = server.create_user("tool", ",,a,;b;,c;;", &["~*", "&*", "+@all"]);
+    let args = ["--node-timeout", "10s", "--nodes", &url, "ping"];
+    run(bare_command(&args)).await.assert_code(0);
+}
+
+#[tokio::test]
 async fn missing_nodes_error_names_option_and_variable() {
     for nodes in [None, Some(""), Some(" ,")] {
         let mut command = bare_command(&["run", "k", "--", "true"]);

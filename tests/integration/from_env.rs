@@ -199,6 +199,14 @@ fn node_list_parses_several_urls() {
     assert!(LockManager::quorum(Node::list("redis://a").unwrap()).build().is_ok());
 }
 
+#[test]
+fn node_list_refuses_list_that_lacks_url() {
+    for list in ["redis://a,", "'redis://a;'\r\n", "redis://a, , redis://c", ",,redis://c"] {
+        assert!(Node::list(list).is_err_and(|error| error.is_config()), "{list}");
+    }
+    assert_eq!(Node::list("redis://a,redis://b,").unwrap().len(), 2);
+}
+
 fn port(host: &str) -> String {
     format!("{host}:6379")
 }

@@ -9,7 +9,7 @@ use redlatch::{
     internals::{
         Certificates,
         config::{
-            LostPrefix, NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable,
+            ListSource, LostPrefix, NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable,
             unknown_variables, urls, vars,
         },
     },
@@ -210,7 +210,13 @@ fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
         None if !options.nodes.is_empty() => (options.nodes.join(","), UrlSource::Option),
         None => (vars::NODES.read()?.unwrap_or_default(), UrlSource::Variable),
     };
-    let urls = urls(&text);
+    let (list_source, setting) = match &source {
+        UrlSource::File(file) => (ListSource::File, file.as_str()),
+        UrlSource::Option => (ListSource::Value, "--nodes"),
+        UrlSource::Variable => (ListSource::Value, vars::NODES.name),
+    };
+    let urls =
+        urls(&text, list_source).map_err(|error| Failure::Usage(format!("{setting}: {error}")))?;
     if urls.is_empty() {
         return Err(Failure::Usage(no_nodes_message(&source)));
     }
