@@ -21,7 +21,7 @@ use std::{
 pub use self::{
     lost_prefix::LostPrefix,
     parse::{decode, read},
-    redact::{redact, redact_trailing},
+    redact::{redact, redact_prefix},
     unexpanded::unexpanded_variable,
     url_list::{ListSource, urls},
 };

@@ -3,24 +3,29 @@
 /// The start of a Base64-encoded PEM file (`-----B`), as in a Kubernetes secret.
 const BASE64_PEM_START: &str = "LS0tLS1C";
 
-/// Truncates `value` where another setting may begin: at a line ending, or at white space followed by `NAME=`.
-#[must_use]
-pub fn redact_trailing(value: &str) -> String {
-    truncate(value, next_setting(value))
-}
-
-/// Like [`redact_trailing`], but also cuts off URL credentials, comments and the contents of a PEM file.
+/// Truncates `value` where a secret may begin: as [`redact_prefix`] does, and after a leading `NAME=`.
 #[must_use]
 pub fn redact(value: &str) -> String {
+    let value_start = value.find('=').filter(|_| is_assignment(value)).map(|index| index + 1);
+    truncate(value, secret_start(value).into_iter().chain(value_start).min())
+}
+
+/// Truncates a key prefix at another setting, URL credentials, a comment or the contents of a PEM file. A prefix such as
+/// `env=prod:` stays whole.
+#[must_use]
+pub fn redact_prefix(prefix: &str) -> String {
+    truncate(prefix, secret_start(prefix))
+}
+
+fn secret_start(value: &str) -> Option<usize> {
     let after = |marker: &str| value.find(marker).map(|index| index + marker.len());
     let password_start = after(":")
         .filter(|index| value[*index..].contains('@') && !value[*index..].starts_with("//"));
-    let value_start = after("=").filter(|_| is_assignment(value));
     // Cut at a literal `\n` too, except on Windows, where a backslash separates directories.
     let escaped_line_end = value.find("\\n").filter(|_| cfg!(unix));
     let markers = ["://", " #", "-----BEGIN", BASE64_PEM_START].map(after);
-    let ends = [next_setting(value), password_start, value_start, escaped_line_end];
-    truncate(value, ends.into_iter().chain(markers).flatten().min())
+    let ends = [next_setting(value), password_start, escaped_line_end];
+    ends.into_iter().chain(markers).flatten().min()
 }
 
 /// Whether `text` begins with `NAME=` or `export NAME=`, like a line of an env file.
@@ -57,7 +62,7 @@ mod tests {
         for value in ["app:", "app:\r", "/etc/my certs/ca.pem", "/run/job@1/a=b", "1h 30m", ""] {
             assert_eq!(redact(value), value);
         }
-        assert_eq!(redact_trailing("env=prod:a@b://c"), "env=prod:a@b://c");
+        assert_eq!([redact_prefix("env=prod:"), redact("env=prod:")], ["env=prod:", "env=…"]);
     }
 
     proptest! {
@@ -73,8 +78,9 @@ mod tests {
             after in ".{0,12}",
         ) {
             let value = format!("{before}{secret}{after}");
-            let shown = redact(&value);
-            prop_assert!(!shown.contains("hunter2") && value.starts_with(shown.trim_end_matches('…')));
+            for shown in [redact(&value), redact_prefix(&value)] {
+                prop_assert!(!shown.contains("hunter2") && value.starts_with(shown.trim_end_matches('…')));
+            }
         }
     }
 }

@@ -29,7 +29,7 @@ async fn pasted_hint_removes_only_its_own_mark_in_shell_with_other_prefix() {
     let servers = [Server::start()];
     let is_marked = |prefix| servers[0].get(&format!("{prefix}{KEY}")).is_some();
     mark_done(&servers, "prod:").await;
-    for prefix in ["staging:", "", "-a:", "it's $HOME:"] {
+    for prefix in ["staging:", "", "-a:", "it's $HOME:", "env=prod:"] {
         for options in OPTIONS_WITH_HINT {
             mark_done(&servers, prefix).await;
             let ended = run_job(&servers, prefix, options).await;
@@ -54,15 +54,35 @@ async fn hint_has_prefix_from_environment() {
 }
 
 #[tokio::test]
-async fn hint_cuts_prefix_with_password_and_says_so() {
+async fn hint_and_doctor_hide_prefix_with_password() {
     let servers = [Server::start()];
-    let prefix = "lock: REDLATCH_NODES=redis://:hunter2@redis1";
-    mark_done(&servers, prefix).await;
-    for options in OPTIONS_WITH_HINT {
-        let ended = run_job(&servers, prefix, options).await;
-        ended.assert_stderr(
-            "with your full key prefix in place of the shortened one: redlatch break --key-prefix='lock:…' 'a job'",
-        );
-        assert!(!ended.err.contains("hunter2") && !ended.err.contains("://"), "{ended:?}");
+    for prefix in ["lock: REDLATCH_NODES=redis://:hunter2@redis1", "redis://:hunter2@redis1"] {
+        mark_done(&servers, prefix).await;
+        for options in OPTIONS_WITH_HINT {
+            let ended = run_job(&servers, prefix, options).await;
+            assert_eq!(suggested_command(&ended), "redlatch break --key-prefix=<PREFIX> 'a job'");
+            assert!(!ended.err.contains("hunter2"), "{ended:?}");
+        }
+        for args in [&["doctor"][..], &["doctor", "--json"]] {
+            let ended = run_on(&servers, &[&["--key-prefix", prefix], args].concat()).await;
+            assert!(!format!("{:?}", ended.assert_code(0)).contains("hunter2"), "{ended:?}");
+        }
+    }
+    let ended = run_on(&servers, &["--key-prefix=env=prod:", "doctor"]).await;
+    ended.assert_stdout("key prefix: \"env=prod:\"");
+}
+
+#[tokio::test]
+async fn hint_for_odd_key_works_as_printed_or_fails_in_shell() {
+    let servers = [Server::start()];
+    for (key, works) in [("-k", true), ("--yes", true), ("a\tb", false)] {
+        run_on(&servers, &["run", "--once", "12h", "--", key, "true"]).await.assert_code(0);
+        let ended = run_on(&servers, &["run", "--", key, "true"]).await;
+        let mut shell = isolated_command("/bin/sh");
+        shell.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
+        shell.args(["-c", &suggested_command(&ended).replacen("break", "break -y", 1)]);
+        // A shell exits with 2 after a syntax error.
+        run(shell).await.assert_code(if works { 0 } else { 2 });
+        assert_eq!(servers[0].get(key).is_none(), works, "{key:?}");
     }
 }

@@ -212,6 +212,15 @@ async fn shell_line_as_command_suggests_sh_c() {
         .assert_stderr("write sh -c 'date | cat'");
 }
 
+/// A shortened line can be a valid command that does nothing.
+#[tokio::test]
+async fn shell_line_that_cannot_be_shown_whole_gets_placeholder() {
+    for line in ["TZ=UTC touch a", "true A=b && touch a", "true\ntouch a", "true\t&& touch a"] {
+        let ended = run_on(&[], &["--nodes=redis://127.0.0.1:1", "run", "k", line]).await;
+        ended.assert_code(127).assert_stderr("write sh -c <COMMAND>");
+    }
+}
+
 #[tokio::test]
 async fn missing_program_fails_before_waiting_for_lock() {
     let servers = [Server::start()];

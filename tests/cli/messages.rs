@@ -201,3 +201,27 @@ async fn password_variable_is_answered_with_places_for_password() {
         assert!(!ended.err.contains("hunter2") && !ended.err.contains("TIMEOUT"), "{ended:?}");
     }
 }
+
+#[tokio::test]
+async fn free_key_that_begins_with_prefix_is_pointed_out() {
+    let servers = [Server::start()];
+    for task in ["inspect", "break"] {
+        for (prefix, key, is_pointed_out) in
+            [("lock:", "lock:k", true), ("lock:", "k", false), ("", "lock:k", false)]
+        {
+            let ended = run_on(&servers, &["--key-prefix", prefix, task, key]).await;
+            let first_line = ended.assert_code(1).out.lines().next().unwrap();
+            assert_eq!(first_line.contains("key prefix"), is_pointed_out, "{ended:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn too_short_max_hold_is_blamed_on_that_option() {
+    for options in [&["--max-hold=0"][..], &["--max-hold=1ms"], &["--max-hold=0", "--grace=1s"]] {
+        let args = [&["--nodes=redis://127.0.0.1:1", "run"], options, &["k", "true"]].concat();
+        let ended = run_on(&[], &args).await;
+        ended.assert_code(64).assert_stderr("--max-hold");
+        assert!(!ended.err.contains("TTL"), "{ended:?}");
+    }
+}

@@ -33,6 +33,19 @@ async fn user_without_password_in_url_causes_no_warning() {
 }
 
 #[tokio::test]
+async fn output_with_several_lines_is_named_but_not_quoted() {
+    let (_server, url) = server_with_password();
+    for args in [&["-q", "run", "k", "true"][..], &["doctor"]] {
+        let ended = run(with_password_command("echo right; echo hunter2", &url, args)).await;
+        ended.assert_code(69).assert_stderr("printed several lines");
+        assert!(!format!("{ended:?}").contains("hunter2"), "{ended:?}");
+    }
+    let args = ["--node-timeout", "10s", "run", "k", "true"];
+    let ended = run(with_password_command("echo right; echo", &url, &args)).await;
+    ended.assert_code(0).assert_silent();
+}
+
+#[tokio::test]
 async fn password_command_may_exceed_node_timeout() {
     let (_server, url) = server_with_password();
     let commands = [&["run", "-n", "k", "true"][..], &["ping"], &["list"], &["doctor"]];

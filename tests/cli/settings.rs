@@ -266,10 +266,14 @@ async fn misplaced_credentials_are_not_echoed() {
 async fn unknown_variable_gets_suggestion_only_if_one_is_close() {
     let servers = [Server::start()];
     let mut command = redlatch(&servers, &["run", "k", "true"]);
-    command.envs(["URL", "REDIS_URL", "HOST", "TTL"].map(|name| (format!("REDLATCH_{name}"), "1")));
+    command.envs(
+        ["URL", "REDIS_URL", "HOST", "NODES_FILE", "TTL"]
+            .map(|name| (format!("REDLATCH_{name}"), "1")),
+    );
     let ended = run(command).await;
     for name in ["URL", "REDIS_URL", "HOST"] {
         ended.assert_stderr(&format!("REDLATCH_{name}: did you mean REDLATCH_NODES?"));
     }
+    ended.assert_stderr("REDLATCH_NODES_FILE: did you mean the option --nodes-file?");
     ended.assert_code(0).assert_stderr("unknown environment variable REDLATCH_TTL\n");
 }

@@ -150,11 +150,15 @@ fn is_meant_as_password(name: &str) -> bool {
     last_word.is_some_and(|word| PASSWORD_SYNONYMS.contains(&word))
 }
 
-/// The known variable that was probably meant by `name`, if any.
+/// The setting that was probably meant by `name`, if any.
 fn closest_setting(name: &str) -> Option<&'static str> {
     let normalize = |name: &str| name.to_uppercase().replace("REDLATCH_", "");
     let typo = normalize(name);
-    if typo.split('_').any(|word| NODES_SYNONYMS.contains(&word)) {
+    let has_nodes_synonym = typo.split('_').any(|word| NODES_SYNONYMS.contains(&word));
+    if typo.ends_with("FILE") && (has_nodes_synonym || typo.starts_with("NODE")) {
+        return Some("the option --nodes-file");
+    }
+    if has_nodes_synonym {
         return Some(vars::NODES.name);
     }
     let similarity = |setting: &str| {

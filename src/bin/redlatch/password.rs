@@ -81,13 +81,24 @@ impl Password {
     /// Runs the command in advance, because it may take longer than a request waits for a connection. The first
     /// connection to each node then uses the result, or reports its error.
     ///
-    /// Warns if the command times out. A retry runs it again, and fails with a node timeout that hides the cause.
+    /// Warns if the command times out. A retry runs it again, and fails with a node timeout that hides the cause. Also
+    /// warns about several lines, for which a server only reports a wrong password.
     pub(crate) async fn prefetch(&self, reporter: &Reporter) {
-        let result = self.0.fetch(0).result.await;
-        if let FetchResult { password: Err(error), is_timeout: true, .. } = result {
-            let message =
-                format!("{error}; it cannot prompt, and if it is slow, raise --password-timeout");
-            reporter.emit(&Event::Warning { message });
+        match self.0.fetch(0).result.await {
+            FetchResult { password: Err(error), is_timeout: true, .. } => {
+                let message = format!(
+                    "{error}; it cannot prompt, and if it is slow, raise --password-timeout"
+                );
+                reporter.emit(&Event::Warning { message });
+            }
+            FetchResult { password: Ok(password), .. } if password.contains(['\r', '\n']) => {
+                reporter.warn_about_setting(format!(
+                    "the password command{} printed several lines, and all of them are sent as the password; if the \
+                     password is the first line, append `| head -n 1`",
+                    program_label(&self.0.command)
+                ));
+            }
+            _ => {}
         }
     }
 

@@ -194,7 +194,7 @@ impl JobArgs {
 }
 
 impl Run {
-    const DEFAULT_TTL: Duration = Duration::from_secs(30);
+    pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
     /// Chooses the TTL if `--ttl` was not given.
     pub(crate) fn apply_default_ttl(&mut self, options: &Options) {

@@ -14,13 +14,13 @@ use redlatch::{
 };
 use serde::Serialize;
 
-use super::inspect::{LockReport, format_votes, held_permits, try_held_permits};
+use super::inspect::{LockReport, format_votes, held_permits, prefix_note, try_held_permits};
 use crate::{
     args::{Break, Options},
     exit::{self, Failure},
     output::{
         self,
-        format::{join_first, printable, shell_quote},
+        format::{join_first, printable, shell_argument},
         holder::HolderInfo,
         readers::{self, ReaderInfo},
     },
@@ -71,7 +71,7 @@ impl Request<'_> {
             let permits = held_permits(key, self.manager).await;
             report.permits = permits.into_iter().map(|(key, _)| key).collect();
         }
-        Ok(self.print(&report))
+        Ok(self.print(report))
     }
 
     /// Deletes the marks of a free lock. A key that an earlier release left on a minority of the nodes (marked as done, or
@@ -100,7 +100,7 @@ impl Request<'_> {
         check_holder_name(name)?;
         let status = inspect(key, self.manager).await?;
         if status.is_held() {
-            return Ok(self.print(&self.break_if_held_by(key, &status, name).await?));
+            return Ok(self.print(self.break_if_held_by(key, &status, name).await?));
         }
         let permits = match try_held_permits(key, self.manager).await {
             Err(error) if is_outage(&error) => return Err(error.into()),
@@ -109,11 +109,11 @@ impl Request<'_> {
         };
         let mut code = None;
         for (key, status) in permits.iter().filter(|(_, status)| status.holder() == Some(name)) {
-            code = code.max(Some(self.print(&self.break_if_held_by(key, status, name).await?)));
+            code = code.max(Some(self.print(self.break_if_held_by(key, status, name).await?)));
         }
         Ok(code.unwrap_or_else(|| {
             let permits = permits.into_iter().map(|(key, _)| key).collect();
-            self.print(&Report {
+            self.print(Report {
                 permits,
                 ..Report::new(key, Outcome::NotHeld, &status, Some(name))
             })
@@ -170,8 +170,9 @@ impl Request<'_> {
     }
 
     /// Prints `report`, and returns its exit code.
-    fn print(&self, report: &Report) -> u8 {
-        output::print_report(report, self.options);
+    fn print(&self, mut report: Report) -> u8 {
+        report.prefix_note = prefix_note(&report.key, self.options);
+        output::print_report(&report, self.options);
         report.code()
     }
 }
@@ -265,6 +266,9 @@ struct Report {
     /// The value of `--holder`.
     #[serde(skip)]
     only_holder: Option<String>,
+    /// See [`prefix_note`].
+    #[serde(skip)]
+    prefix_note: &'static str,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -299,6 +303,7 @@ impl Report {
             readers: holder.readers,
             permits: Vec::new(),
             only_holder: only_holder.map(printable),
+            prefix_note: "",
         }
     }
 
@@ -318,7 +323,7 @@ impl Report {
     fn not_held_message(&self) -> String {
         let key = printable(&self.key);
         match (self.permits.first(), &self.only_holder) {
-            (None, _) => format!("{key} is free: there is nothing to break"),
+            (None, _) => format!("{key} is free: there is nothing to break{}", self.prefix_note),
             (Some(_), Some(name)) => {
                 format!("{name} has no permit of the semaphore {key}; nothing was broken")
             }
@@ -326,7 +331,7 @@ impl Report {
                 "{key} is a semaphore, so nothing was broken; permits taken: {}; to break one, repeat this command with \
                  the permit's key, such as {}",
                 printable(&join_first(&self.permits, MAX_LISTED_PERMITS)),
-                shell_quote(first)
+                shell_argument(first, "KEY")
             ),
         }
     }

@@ -33,11 +33,22 @@ pub(super) async fn inspect(
 ) -> Result<u8, Failure> {
     let mut lock = LockReport::new(key, &manager.inspect(key).await?);
     if !lock.held {
+        lock.prefix_note = prefix_note(key, options);
         let permits = held_permits(key, manager).await;
         lock.permits = permits.iter().map(|(key, status)| PermitReport::new(key, status)).collect();
     }
     output::print_report(&lock, options);
     Ok(if lock.held { 0 } else { exit::FREE })
+}
+
+/// Text to append to "is free" if `key` begins with the key prefix, as when it was copied from `redis-cli`.
+pub(super) fn prefix_note(key: &str, options: &Options) -> &'static str {
+    match options.key_prefix.as_deref() {
+        Some(prefix) if !prefix.is_empty() && key.starts_with(prefix) => {
+            " (the name begins with the key prefix, which redlatch adds itself; try it without)"
+        }
+        _ => "",
+    }
 }
 
 /// The status of a lock, as text or JSON.
@@ -55,6 +66,9 @@ pub(super) struct LockReport {
     votes: Vec<VoteReport>,
     /// The held permits, if the key is the name of a semaphore.
     permits: Vec<PermitReport>,
+    /// See [`prefix_note`].
+    #[serde(skip)]
+    prefix_note: &'static str,
 }
 
 /// A permit that is held.
@@ -94,6 +108,7 @@ impl LockReport {
                 .map(|(node, vote)| VoteReport::new(vote, readers_on_node(status, node)))
                 .collect(),
             permits: Vec::new(),
+            prefix_note: "",
         }
     }
 }
@@ -164,7 +179,7 @@ impl Display for LockReport {
             0 if self.votes.iter().any(|vote| vote.held_by.is_some()) => {
                 write!(f, "{key} is free, but a minority of the servers has a holder")?;
             }
-            0 => write!(f, "{key} is free")?,
+            0 => write!(f, "{key} is free{}", self.prefix_note)?,
             1 => write!(f, "{key} is a semaphore, of which 1 permit is taken")?,
             taken => write!(f, "{key} is a semaphore, of which {taken} permits are taken")?,
         }

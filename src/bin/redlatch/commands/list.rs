@@ -21,7 +21,7 @@ use crate::{
     output::{
         self,
         event::Event,
-        format::{Size, Timestamp, printable, render_table, shell_quote},
+        format::{Size, Timestamp, printable, render_table, shell_argument},
         holder::{self, HolderInfo},
         print,
         reporter::Reporter,
@@ -85,7 +85,10 @@ fn no_locks_message(pattern: &str) -> String {
     if pattern.contains(['*', '?', '[']) {
         return message;
     }
-    format!("{message}; to match a prefix, write {}", shell_quote(&format!("{pattern}*")))
+    format!(
+        "{message}; to match a prefix, write {}",
+        shell_argument(&format!("{pattern}*"), "PREFIX")
+    )
 }
 
 /// A lock in the list.

@@ -54,12 +54,20 @@ pub(crate) fn join_first(items: &[impl AsRef<str>], limit: usize) -> String {
     }
 }
 
+/// Formats `word` as an argument of a suggested command.
+///
+/// A command with an altered word could succeed and do something else. So if the word was redacted, or has control
+/// characters or invalid UTF-8, returns `<PLACEHOLDER>`, which fails in a shell.
+pub(crate) fn shell_argument(word: &str, placeholder: &str) -> String {
+    let is_altered = printable(word).contains(char::REPLACEMENT_CHARACTER) || word.ends_with('…');
+    if is_altered { format!("<{placeholder}>") } else { shell_quote(word) }
+}
+
 /// Quotes a word for a POSIX shell, if necessary.
-pub(crate) fn shell_quote(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
-    let word = printable(word);
     if !word.is_empty() && word.chars().all(is_plain) && !word.starts_with('#') {
-        return word;
+        return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
 }

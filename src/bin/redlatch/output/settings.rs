@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{Node, internals::config::redact_trailing};
+use redlatch::{Node, internals::config::redact_prefix};
 use serde::Serialize;
 
 use super::format::{exact_duration, millis, printable};
@@ -32,7 +32,7 @@ impl SharedSettings {
         nodes.sort();
         let restart_quarantine_ms = restart_quarantine.map(millis);
         let canonical = format!("{nodes:?} {key_prefix:?} {restart_quarantine_ms:?}");
-        let key_prefix = redact_trailing(key_prefix);
+        let key_prefix = redact_prefix(key_prefix);
         Self { nodes, key_prefix, restart_quarantine_ms, checksum: checksum(&canonical) }
     }
 }

@@ -69,7 +69,7 @@ pub(crate) fn shell_tip(command: &[OsString]) -> String {
     }
     format!(
         " (the command is not run in a shell: write sh -c {})",
-        format::shell_quote(&redact(&line))
+        format::shell_argument(&redact(&line), "COMMAND")
     )
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlatch::{
-    Error, LockAnyRequest, LockGuard, LockManager, LockRequest, Once,
+    Error, LockAnyRequest, LockGuard, LockManager, LockRequest, Node, Once,
     internals::DEFAULT_OUTAGE_TIMEOUT,
 };
 use tokio::select;
@@ -56,6 +56,7 @@ fn build_request(
     manager: &LockManager,
     reporter: &Reporter,
 ) -> Result<AcquireRequest, Failure> {
+    run.max_hold.map_or(Ok(()), check_max_hold)?;
     let grace = run.grace();
     let max_grace = run.ttl() / 10 * 9;
     if run.grace.is_some_and(|grace| grace.is_zero() || grace > max_grace) {
@@ -86,6 +87,18 @@ fn build_request(
         None if run.shared => AcquireRequest::Lock(configured!(manager.lock(&run.key).shared())),
         None => AcquireRequest::Lock(configured!(manager.lock(&run.key))),
         Some(permits) => AcquireRequest::Permit(configured!(manager.semaphore(&run.key, permits))),
+    })
+}
+
+/// Rejects a `--max-hold` that is shorter than the library's minimum TTL. The library's error would name the TTL, which this
+/// option reduces.
+fn check_max_hold(max_hold: Duration) -> Result<(), Failure> {
+    let builder = LockManager::single(Node::in_memory()).ttl(max_hold.min(Run::DEFAULT_TTL));
+    builder.build().map(drop).map_err(|_| {
+        Failure::Usage(format!(
+            "--max-hold {} is too short to hold a lock; for no limit, omit the option",
+            format::exact_duration(max_hold)
+        ))
     })
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlatch::{
     LockManager, LockStatus, NodeVote,
-    internals::{DEFAULT_RETENTION, config::redact, inspect_reachable},
+    internals::{DEFAULT_RETENTION, config::redact_prefix, inspect_reachable},
 };
 
 use crate::{
@@ -26,22 +26,14 @@ pub(super) fn already_done_message(key: &str, holder: &HolderInfo, options: &Opt
 /// A hint with the command that removes the done mark.
 ///
 /// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
-/// It has no URLs, because they may contain passwords.
-///
-/// The prefix is redacted, because a malformed one may contain a password too. That also shortens some valid prefixes, such as
-/// `env=prod:`, so the hint then advises using the full one.
+/// It has no URLs, because they may contain passwords. So may a malformed prefix.
 fn remove_mark_hint(key: &str, options: &Options) -> String {
-    let prefix = options.key_prefix.as_deref().unwrap_or_default();
-    let shown = redact(prefix);
-    let caveat = if shown == prefix {
-        ""
-    } else {
-        ", with your full key prefix in place of the shortened one"
-    };
+    let prefix = redact_prefix(options.key_prefix.as_deref().unwrap_or_default());
     format!(
-        "remove the mark on the same servers and database{caveat}: redlatch break --key-prefix={} {}",
-        format::shell_quote(&shown),
-        format::shell_quote(key),
+        "remove the mark on the same servers and database: redlatch break --key-prefix={} {}{}",
+        format::shell_argument(&prefix, "PREFIX"),
+        if key.starts_with('-') { "-- " } else { "" },
+        format::shell_argument(key, "KEY"),
     )
 }
 
