@@ -70,7 +70,7 @@ async fn every_exit_code_in_help_occurs_as_documented() {
     expect_code(run(starved).await, 71);
     assert!(server.foreign_lock("held", "another", secs(600)));
     expect_code(run_on(&servers, &["run", "--no-wait", "held", "--", "true"]).await, 75);
-    expect_code(run_on(&servers, &["break", "held"]).await, 64);
+    expect_code(run_on(&servers, &["break", "--foreign", "held"]).await, 64);
     expect_code(run_on(&servers, &["run", "k", "--", "/"]).await, 126);
     expect_code(run_on(&servers, &["run", "k", "--", "/no/such/command"]).await, 127);
     expect_code(run_on(&servers, &["run", "k", "--", "sh", "-c", "kill -9 $$"]).await, 137);

@@ -28,8 +28,10 @@ async fn mark_without_expiry_exits_78_with_hint() {
         mark_each(&servers, "12h").await;
         servers.iter().for_each(|server| drop(server.command(&["PERSIST", "k"])));
         servers[..down].iter().for_each(Server::kill);
-        for options in [&["--once", "12h"][..], &["--once", "12h", "--wait", "1m"]] {
-            let ended = skip(&servers, options).await;
+        // Without a majority of the servers, a waiting run reports the outage instead.
+        let waits = if down * 2 < count { &["0s", "1m"][..] } else { &["0s"] };
+        for wait in waits {
+            let ended = skip(&servers, &["--once", "12h", "--wait", wait]).await;
             ended.assert_code(78).assert_stderr("no expiry").assert_stderr("redlatch break");
         }
     }

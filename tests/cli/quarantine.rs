@@ -31,7 +31,7 @@ async fn break_works_with_short_quarantine() {
     let proxy = long_running(&server);
     let url = proxy.url();
     assert!(server.foreign_lock("k", "another", secs(600)));
-    let args = with_quarantine(&url, &["4900ms", "break", "--yes", "k"]);
+    let args = with_quarantine(&url, &["4900ms", "break", "--yes", "--foreign", "k"]);
     run(bare_command(&args)).await.assert_code(0);
     assert_eq!(server.get("k"), None);
 }

@@ -307,6 +307,7 @@ async fn list_watch_heading_names_limit_only_while_it_is_reached() {
 async fn break_prompts_for_confirmation() {
     let server = Server::start();
     assert!(server.foreign_lock("k", "another", secs(600)));
+    server.command(&["SET", "{k}:fence", "7"]);
     let mut session = Session::start(&server, "redlatch break k; exit $?");
     session.wait_for_output("k is held by another").await;
     session.wait_for_output("If `redlatch run` holds it, its command is terminated").await;
