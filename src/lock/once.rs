@@ -1,7 +1,7 @@
 //! `run_once`, its blocking version and `complete`: run work under a lock, then mark the key as done so that the work is
 //! not repeated.
 
-use std::{convert::Infallible, future::ready, time::Duration};
+use std::{future::ready, time::Duration};
 
 use tokio::time::Instant;
 
@@ -65,18 +65,6 @@ pub enum Once<T, E> {
     },
 }
 
-impl Once<LockGuard, Infallible> {
-    /// Returns the guard if the work should run, or else the outcome that skips the work.
-    fn guard_or_outcome<T, E>(self) -> Result<LockGuard, Once<T, E>> {
-        match self {
-            Self::Ran(guard) => Ok(guard),
-            Self::Failed(never) => match never {},
-            Self::Running { retry_after, holder } => Err(Once::Running { retry_after, holder }),
-            Self::Done { retry_after } => Err(Once::Done { retry_after }),
-        }
-    }
-}
-
 impl LockRequest {
     /// Runs `work` under the lock, unless the work is running elsewhere or has already succeeded. A success is recorded
     /// in Redis for the duration `keep`.
@@ -138,7 +126,7 @@ impl LockRequest {
         keep: Duration,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Once<T, E>> {
-        let guard = match self.acquire_once(keep).await?.guard_or_outcome() {
+        let guard = match self.acquire_once(keep).await? {
             Ok(guard) => guard,
             Err(outcome) => return Ok(outcome),
         };
@@ -196,7 +184,7 @@ impl LockRequest {
         work: impl FnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Once<T, E>> {
         let engine = self.engine.clone();
-        let guard = match engine.block_on("run_once", self.acquire_once(keep))?.guard_or_outcome() {
+        let guard = match engine.block_on("run_once", self.acquire_once(keep))? {
             Ok(guard) => guard,
             Err(outcome) => return Ok(outcome),
         };
@@ -206,10 +194,13 @@ impl LockRequest {
         engine.block_on("run_once", complete_or_release(guard, keep, work_result))
     }
 
-    /// The acquire step of [`run_once`](Self::run_once). Here, [`Once::Ran`] means that the lock was acquired and the
-    /// caller should now run the work. Only for the CLI, whose work is a child process and not a future.
+    /// The acquire step of [`run_once`](Self::run_once). Returns the guard if the work should run, or else the reason to skip
+    /// it: [`Once::Running`] or [`Once::Done`]. Only for the CLI, whose work is a child process and not a future.
     #[doc(hidden)]
-    pub async fn acquire_once(mut self, keep: Duration) -> Result<Once<LockGuard, Infallible>> {
+    pub async fn acquire_once<T, E>(
+        mut self,
+        keep: Duration,
+    ) -> Result<Result<LockGuard, Once<T, E>>> {
         check_done_ttl(keep)?;
         self.options.reject_if_shared("run_once")?;
         self.options.auto_renew = true;
@@ -231,8 +222,8 @@ impl LockRequest {
             }
         };
         match acquire_result {
-            Ok(claim_guard) => Ok(Once::Ran(into_guard(min_hold, claim_guard).await)),
-            Err(error) => outcome_from_error(error),
+            Ok(claim_guard) => Ok(Ok(into_guard(min_hold, claim_guard).await)),
+            Err(error) => outcome_from_error(error).map(Err),
         }
     }
 }

@@ -84,7 +84,7 @@ proptest! {
             attempt(set.extend(duration)).await;
             attempt(set.try_extend(duration)).await;
             let _warned = timeout(millis(20), set.warn_before(duration)).await;
-            attempt(manager.lock("d").acquire_once(duration)).await;
+            attempt(manager.lock("d").acquire_once::<(), ()>(duration)).await;
         });
     }
 }

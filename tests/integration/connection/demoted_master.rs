@@ -1,6 +1,6 @@
 //! Requests that do not wait, after a failover in which one address follows the master and the old master keeps its clients.
 
-use redlatch::{LockManager, Once, OwnerToken};
+use redlatch::{LockManager, OwnerToken};
 
 use crate::support::stepped_clock::with_stepped_clock;
 use crate::support::{
@@ -53,8 +53,8 @@ async fn first_try_of_set_locks_on_new_master() {
 #[tokio::test]
 async fn first_job_runs_on_new_master() {
     let failover = Failover::new().await;
-    let once = with_stepped_clock(failover.manager.lock("k").acquire_once(LONG_TTL)).await.unwrap();
-    assert!(matches!(once, Once::Ran(_)));
+    let acquire = failover.manager.lock("k").acquire_once::<(), ()>(LONG_TTL);
+    let _guard = with_stepped_clock(acquire).await.unwrap().unwrap();
     assert_eq!(failover.new_master.lock_keys(), ["k"]);
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use redlatch::{LockGuard, LockManager, Once, Result, Retry};
+use redlatch::{LockGuard, LockManager, Result, Retry};
 
 use crate::support::{Fixture, Proxy, Server, eventually, secs, with_timeout};
 
@@ -48,10 +48,7 @@ async fn request(manager: &LockManager, form: Form, host: usize) -> Result<Vec<L
         Form::SetWithZeroWait => set.wait_timeout(Duration::ZERO).await?.into_guards(),
         Form::Permit => vec![permit.try_acquire().await?],
         Form::PermitWithZeroWait => vec![permit.wait_timeout(Duration::ZERO).await?],
-        Form::RunOnce => match lock.acquire_once(secs(60)).await? {
-            Once::Ran(guard) => vec![guard],
-            _ => Vec::new(),
-        },
+        Form::RunOnce => lock.acquire_once::<(), ()>(secs(60)).await?.into_iter().collect(),
         Form::Reader => vec![lock.shared().try_acquire().await?],
     })
 }

@@ -170,10 +170,10 @@ async fn acquire_once(
         }
         error => error.into(),
     };
-    match request.acquire_once(done_ttl).await.map_err(name_option)? {
-        Once::Ran(guard) => Ok(guard),
-        Once::Done { retry_after } => Err(NotAcquired::Done { retry_after }),
-        Once::Running { holder, .. } => Err(NotAcquired::RunningElsewhere { holder }),
-        _ => Err(NotAcquired::RunningElsewhere { holder: None }),
-    }
+    let acquired = request.acquire_once::<(), ()>(done_ttl).await.map_err(name_option)?;
+    acquired.map_err(|reason| match reason {
+        Once::Done { retry_after } => NotAcquired::Done { retry_after },
+        Once::Running { holder, .. } => NotAcquired::RunningElsewhere { holder },
+        _ => NotAcquired::RunningElsewhere { holder: None },
+    })
 }
