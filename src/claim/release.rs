@@ -22,6 +22,7 @@ use super::{
     tally::RoundSummary,
 };
 use crate::{
+    error::NodeError,
     rt::clock::LeaseInstant,
     types::{PerNode, token::Mark},
 };
@@ -326,6 +327,16 @@ impl ClaimState {
         self.marked_until().is_none()
             && self.nodes_with_pending_release().next().is_none()
             && self.count_nodes(is_gone) >= self.majority_size
+    }
+
+    /// Whether a majority has set the release's mark, or may do so without an operator's help.
+    pub(super) fn can_majority_set_mark(&self) -> bool {
+        let can_set_mark = |node_state: &NodeState| match node_state.release {
+            ReleaseState::Deleted | ReleaseState::Pending => true,
+            ReleaseState::Unconfirmed => !node_state.error().is_some_and(NodeError::is_permanent),
+            ReleaseState::NotOurs | ReleaseState::NotNeeded => false,
+        };
+        self.count_nodes(can_set_mark) >= self.majority_size
     }
 
     /// The nodes that need the release, and have neither replied nor failed yet.

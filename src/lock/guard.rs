@@ -182,7 +182,7 @@ impl LockGuard {
 
     /// Like [`remaining`](Self::remaining), but returning zero does not suppress the warning that a lost guard logs
     /// when it is dropped.
-    fn peek_remaining(&self) -> Duration {
+    pub(super) fn peek_remaining(&self) -> Duration {
         let deadline = self.claim().status().validity();
         deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(clock::now()))
     }

@@ -27,6 +27,9 @@ use crate::{
     types::{retry::Retry, settings::check_done_ttl},
 };
 
+/// The longest that [`LockGuard::complete`] waits for its mark, unless the release timeout is longer.
+const MAX_MARK_WAIT: Duration = Duration::from_secs(30);
+
 /// The result of work that should run once: see [`LockRequest::run_once`].
 ///
 /// ```
@@ -46,7 +49,8 @@ use crate::{
 #[non_exhaustive]
 #[must_use = "the work may have failed, and `Once::Failed` has its error"]
 pub enum Once<T, E> {
-    /// This call ran the work successfully, and marked the key as done.
+    /// This call ran the work successfully, and marked the key as done. After an outage that outlasts
+    /// [the wait for the mark](LockGuard::complete), the mark can be missing, which is logged as a warning.
     Ran(T),
     /// This call ran the work, which failed. The next caller may run it again.
     Failed(E),
@@ -245,6 +249,10 @@ impl LockGuard {
     /// callers can get [`Error::Unavailable`] instead of the mark. A node that loses its data loses the mark too. If
     /// the lock is already lost, nothing is marked.
     ///
+    /// In an outage, this method waits for the mark beyond the [`release_timeout`](crate::LockManagerBuilder::release_timeout):
+    /// until the lock's deadline, but for at most 30 s in all. [`close`](crate::LockManager::close) and a permanent error, such
+    /// as `NOPERM`, end that extra wait.
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped before it is first polled, the lock is released without a mark. If it is dropped later,
@@ -254,8 +262,8 @@ impl LockGuard {
     ///
     /// [`Error::Config`] if `keep` is not from 1 ms to 30 days, or the lock is shared; the lock is then released.
     /// Otherwise as [`release`](Self::release): [`Error::NotHeld`] if the lock was lost before,
-    /// and [`Error::Unavailable`] if no majority confirmed the mark in time. In the latter
-    /// case, the background task keeps retrying until the TTL is over.
+    /// and [`Error::Unavailable`] if no majority confirmed the mark in time, or the extra wait found the lock lost. The
+    /// background task keeps retrying an unconfirmed mark until the TTL is over.
     ///
     /// # Examples
     ///
@@ -276,14 +284,19 @@ impl LockGuard {
             let _released = self.release().await;
             return Err(error);
         }
-        let claim = self.claim().clone();
+        let (engine, claim) = (self.engine().clone(), self.claim().clone());
+        let deadline = Instant::now() + self.peek_remaining().min(MAX_MARK_WAIT);
         claim.update_lease(|lease| lease.done_for = Some(keep));
         let release_result = self.release().await;
-        // A lock that was already lost is released without being marked as done.
-        if release_result.is_ok() && !claim.read(ClaimState::marks_done) {
-            return Err(Error::not_held(claim.key()));
+        match (release_result, claim.read(ClaimState::marks_done)) {
+            // A lock that was already lost is released without being marked as done.
+            (Ok(()), false) => Err(Error::not_held(claim.key())),
+            // A loss during the extra wait keeps this error, because the lock was valid until the work had ended.
+            (Err(error), true) if error.is_unavailable() => {
+                Box::pin(engine.wait_for_mark(&claim, deadline)).await.then_some(()).ok_or(error)
+            }
+            (release_result, _) => release_result,
         }
-        release_result
     }
 }
 

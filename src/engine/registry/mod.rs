@@ -45,6 +45,8 @@ pub(crate) struct Registry {
     state: Mutex<RegistryState>,
     next_id: AtomicU64,
     is_closed: AtomicBool,
+    /// Notified when `is_closed` is set.
+    on_close: Notify,
     /// Notified when a release retry or a loss is queued and, if `notify_on_settle` is set, when a claim is settled.
     changed: Notify,
 }
@@ -73,6 +75,7 @@ impl Registry {
             state: Mutex::default(),
             next_id: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
+            on_close: Notify::new(),
             changed: Notify::new(),
         }
     }
@@ -93,6 +96,7 @@ impl Registry {
     /// Marks the manager as closed, wakes all waiting requests and closes the pub/sub connections.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
+        self.on_close.notify_waiters();
         self.queues.close();
         // The waiting requests now fail, so release notices (pub/sub messages) are no longer needed.
         self.quorum.close_subscribers();
@@ -100,6 +104,14 @@ impl Registry {
 
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Resolves once the manager is closed.
+    pub(super) async fn closed(&self) {
+        let on_close = self.on_close.notified();
+        if !self.is_closed() {
+            on_close.await;
+        }
     }
 
     pub(crate) fn open_claims(&self) -> Vec<Arc<Claim>> {
