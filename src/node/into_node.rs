@@ -16,9 +16,6 @@ impl From<Client> for Node {
     /// [`redlatch::redis`](crate::redis). `TCP_NODELAY` is turned on, and so is TCP keepalive unless the client has
     /// already configured it.
     ///
-    /// [A client ignores `?db=3`](crate::guide::configuration#pools) in a TCP URL, so it locks in another database than a
-    /// node with the same URL.
-    ///
     /// A redis-rs `ConnectionManager` cannot be used as a node. Pass the `Client` from which you created it.
     ///
     /// ```
@@ -39,8 +36,7 @@ impl From<Pool> for Node {
     /// not part of the pool, and does not count against the pool's size.
     ///
     /// The pool's hooks, such as `post_create`, are not run for it. The database and the credentials must therefore be in
-    /// the pool's URL or connection settings. [A pool ignores `?db=3`](crate::guide::configuration#pools) in a TCP URL, so it
-    /// locks in another database than a node with the same URL.
+    /// the pool's URL or connection settings.
     fn from(pool: Pool) -> Self {
         Self::from_connector(Connector::Pool(pool))
     }

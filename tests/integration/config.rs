@@ -272,7 +272,7 @@ fn invalid_url_error_gives_position_in_quorum() {
 fn node_name_contains_only_address() {
     for (url, name) in [
         ("redis://ann:hunter2@a:7001/3?protocol=resp3", "a:7001"),
-        ("redis://:hunter2@a?db=3", "a:6379"),
+        ("redis://:hunter2@a/3?db=3", "a:6379"),
         ("redis://[0::1]", "[::1]:6379"),
         ("redis+unix:///run/a.sock?user=ann&pass=hunter2", "/run/a.sock"),
     ] {
@@ -349,7 +349,8 @@ async fn output_after_successful_auth_hides_credentials() {
 #[tokio::test]
 async fn lock_is_stored_in_database_from_url() {
     let server = Server::start();
-    for (url, database) in [("redis://{}/3", "3"), ("redis://{}?db=4", "4"), ("redis://{}", "0")] {
+    for (url, database) in [("redis://{}/3", "3"), ("redis://{}/4?db=4", "4"), ("redis://{}", "0")]
+    {
         let url = url.replace("{}", &server.name());
         let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
         let guard = manager.lock("k").try_acquire().await.unwrap();
@@ -600,6 +601,9 @@ const BAD_URLS: &[&str] = &[
     "redis://a?ssl=hunter2",
     "redis://a?db=hunter2",
     "redis://a/3?db=4",
+    "redis://:hunter2@a?db=3",
+    "redis://:hunter2@a?dbindex=3",
+    "redis://:hunter2@a?useSsl=true",
     "redis://a#3",
 ];
 
@@ -609,7 +613,7 @@ const GOOD_URLS: &[&str] = &[
     "redis://a:7001",
     "redis://a:7001/15",
     "redis://a/0?protocol=resp3",
-    "redis://a?db=3&protocol=resp2",
+    "redis://a/3?db=3&protocol=resp2",
     "redis://:hunter2@a",
     "redis://ann:hunter2@a",
     "redis://ann:hunter%32%40%3a%2f@a",

@@ -46,6 +46,9 @@ const TRUNCATED_PASSWORD: UrlError = UrlError::new(
 /// Values of a parameter such as `ssl` that disable TLS.
 const FALSE_VALUES: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
 
+/// The normalized names by which other clients select a database. They are ignored if they name no other database.
+const OTHER_DATABASE_NAMES: [&str; 2] = ["dbindex", "defaultdatabase"];
+
 /// Collects the connection settings while a URL is parsed.
 pub(super) struct SettingsBuilder {
     scheme: Scheme,
@@ -53,8 +56,8 @@ pub(super) struct SettingsBuilder {
     /// Credentials for the Sentinels, from `sentinel_user` and `sentinel_pass`.
     sentinel_login: Login,
     database: Option<i64>,
-    /// The value of Symfony's `dbindex`. It is ignored and not refused, because hosts that share such a URL exclude each other.
-    ignored_database: Option<String>,
+    /// The parameters from [`OTHER_DATABASE_NAMES`] that have a database number, and that number.
+    other_databases: Vec<(String, u32)>,
     protocol: Option<ProtocolVersion>,
     /// Whether connections omit `CLIENT SETINFO`.
     skips_client_info: bool,
@@ -117,7 +120,7 @@ impl SettingsBuilder {
             login: Login::default(),
             sentinel_login: Login::default(),
             database: None,
-            ignored_database: None,
+            other_databases: Vec::new(),
             protocol: None,
             skips_client_info: false,
             ignored_parts: Vec::new(),
@@ -141,6 +144,7 @@ impl SettingsBuilder {
         let mut seen_names = Vec::new();
         // After a credential, anything unknown may be the rest of a password that contains an unencoded `&` or `#`.
         let mut follows_secret = false;
+        let database_in_path = self.database.unwrap_or_default();
         for (name, value) in parts.parameters() {
             let parameter = PARAMETERS
                 .iter()
@@ -161,8 +165,27 @@ impl SettingsBuilder {
             follows_secret |= parameter.is_secret();
         }
         match parts.fragment {
-            Some(_) if follows_secret => Err(TRUNCATED_PASSWORD),
-            Some(fragment) => self.ignore_fragment(fragment),
+            Some(_) if follows_secret => return Err(TRUNCATED_PASSWORD),
+            Some(fragment) => self.ignore_fragment(fragment)?,
+            None => {}
+        }
+        self.check_database(database_in_path)
+    }
+
+    /// Fails if another client would lock in a different database, given the same URL.
+    fn check_database(&self, database_in_path: i64) -> Result<(), UrlError> {
+        let database = self.database.unwrap_or_default();
+        if matches!(self.scheme, Scheme::Standalone(_)) && database != database_in_path {
+            return Err(UrlError::from(format!(
+                "redis-rs ignores the parameter `db`, so write the database in the path instead: /{database} keeps the locks \
+                 that redlatch took with this URL, and /0 shares those of a pool or a `redis::Client`"
+            )));
+        }
+        match self.other_databases.iter().find(|(_, other)| i64::from(*other) != database) {
+            Some((name, _)) => Err(UrlError::from(format!(
+                "the parameter `{name}` is not supported; remove it to keep the locks in database {database}, and stop all \
+                 hosts before you move them to another"
+            ))),
             None => Ok(()),
         }
     }
@@ -182,20 +205,20 @@ impl SettingsBuilder {
 
     /// Records an unknown parameter as ignored. Fails instead if it requests TLS, credentials or a database.
     fn ignore_parameter(&mut self, name: &str, value: Option<&str>) -> Result<(), UrlError> {
+        let normalized_name = normalize(name);
+        let value = value.or_else(|| is_tls_switch(&normalized_name).then_some("true"));
         let Some(value) = value.filter(|_| is_param_name(name)) else {
             self.ignored_parts.push("text after ? that is not a name=value parameter".into());
             return Ok(());
         };
-        if let Some(hint) =
+        if OTHER_DATABASE_NAMES.contains(&&*normalized_name) {
+            self.other_databases.extend(value.parse().map(|number| (name.to_owned(), number)));
+        } else if let Some(hint) =
             UnsupportedParam::classify(name, value).and_then(|param| param.hint(self.scheme))
         {
             return Err(UrlError::from(format!("the parameter `{name}` is not supported; {hint}")));
         }
-        if name == "dbindex" {
-            self.ignored_database = Some(value.to_owned());
-        } else {
-            self.ignored_parts.push(format!("the parameter `{name}`").into());
-        }
+        self.ignored_parts.push(format!("the parameter `{name}`").into());
         Ok(())
     }
 
@@ -234,8 +257,6 @@ impl SettingsBuilder {
 
     pub(super) fn build(mut self) -> UrlSettings {
         let database = self.database.unwrap_or_default();
-        self.ignored_parts
-            .extend(self.ignored_database.map(|value| describe_dbindex(&value, database)));
         if self.login.lacks_password() {
             self.ignored_parts.push(super::USER_WITHOUT_PASSWORD.into());
         }
@@ -255,14 +276,6 @@ impl SettingsBuilder {
             ignored_parts: self.ignored_parts,
         }
     }
-}
-
-/// Describes the ignored parameter `dbindex`. If its value is not the `database` in use, warns against a rolling change.
-fn describe_dbindex(value: &str, database: i64) -> Cow<'static, str> {
-    if value.parse() == Ok(database) {
-        return "the parameter `dbindex`".into();
-    }
-    format!("the parameter `dbindex`; locks are in database {database}, and you must stop all hosts before you change that").into()
 }
 
 impl Login {
@@ -312,6 +325,19 @@ fn hex_byte(high: Option<u8>, low: Option<u8>) -> Option<u8> {
     u8::try_from(high? * 16 + low?).ok()
 }
 
+/// Returns the name of a parameter in lowercase, and without `_` and `-`.
+fn normalize(name: &str) -> String {
+    name.replace(['_', '-'], "").to_ascii_lowercase()
+}
+
+/// Whether a parameter with this normalized name turns TLS on or off, as `ssl`, `usetls` and `sslenabled` do.
+fn is_tls_switch(name: &str) -> bool {
+    ["ssl", "tls", "secure"].iter().any(|word| {
+        let rest = name.strip_prefix(word).or_else(|| name.strip_suffix(word));
+        matches!(rest, Some("" | "use" | "enable" | "enabled"))
+    })
+}
+
 /// An unknown parameter that cannot be ignored, because the connection would differ from what the user intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UnsupportedParam {
@@ -323,12 +349,16 @@ enum UnsupportedParam {
 impl UnsupportedParam {
     /// Classifies a parameter by the keywords in its name. Returns `None` if it is safe to ignore.
     fn classify(name: &str, value: &str) -> Option<Self> {
-        let name = name.to_ascii_lowercase();
-        let contains_any =
-            |keywords: &[&str]| name.split(['_', '-']).any(|part| keywords.contains(&part));
-        if contains_any(&["ssl", "tls", "sslmode"]) {
-            let is_disabled = FALSE_VALUES.contains(&&*value.to_ascii_lowercase());
-            return (!is_disabled).then_some(Self::Tls);
+        let (name, value) = (name.to_ascii_lowercase(), value.to_ascii_lowercase());
+        let normalized_name = normalize(&name);
+        let contains_any = |keywords: &[&str]| {
+            name.split(['_', '-']).chain([&*normalized_name]).any(|part| keywords.contains(&part))
+        };
+        if normalized_name == "scheme" {
+            return matches!(&*value, "tls" | "rediss").then_some(Self::Tls);
+        }
+        if is_tls_switch(&normalized_name) || contains_any(&["ssl", "tls", "sslmode"]) {
+            return (!FALSE_VALUES.contains(&&*value)).then_some(Self::Tls);
         }
         if contains_any(&["user", "username", "pass", "password", "passwd", "pwd", "auth", "token"])
         {
@@ -341,9 +371,10 @@ impl UnsupportedParam {
     fn hint(self, scheme: Scheme) -> Option<&'static str> {
         match (self, scheme) {
             (Self::Tls, scheme) if scheme.is_tls() => None,
-            (Self::Tls, _) => {
-                Some("for TLS, use rediss://, rediss-cluster:// or rediss-sentinel://")
-            }
+            (Self::Tls, _) => Some(
+                "for TLS, use rediss://, rediss-cluster:// or rediss-sentinel://, and otherwise remove it; on the same \
+                 servers, either keeps the locks where they are",
+            ),
             (Self::Login, Scheme::Socket) => {
                 Some("use `user` and `pass` for the username and password")
             }
@@ -352,7 +383,8 @@ impl UnsupportedParam {
                  `sentinel_pass`",
             ),
             (Self::Login, _) => Some("credentials go before the host: redis://USER:PASSWORD@host"),
-            (Self::Database, _) => Some("use `db` for the database number"),
+            (Self::Database, Scheme::Socket) => Some("use `db` for the database number"),
+            (Self::Database, _) => Some("the database number belongs in the path"),
         }
     }
 }

@@ -37,12 +37,11 @@ fn parses_credentials_database_and_protocol() {
 }
 
 #[test]
-fn database_comes_from_path_or_parameter() {
-    for url in
-        ["redis://a/3", "redis://a/3/", "redis://a?db=3", "redis://a/?db=3", "redis://a/3?db=3"]
-    {
+fn database_comes_from_path_and_parameter_may_repeat_it() {
+    for url in ["redis://a/3", "redis://a/3/", "redis://a/3?db=3"] {
         assert_eq!(settings(url).db(), 3, "{url}");
     }
+    assert_eq!(settings("redis://a?db=0").db(), 0);
     for url in ["redis://a/0?db=3", "redis://a?db=3&db=4", "redis://a?db=", "redis://a?db=-1"] {
         assert!(error_message(url).contains("`db`"), "{url}");
     }
@@ -165,7 +164,8 @@ fn parameter_error_includes_name_but_not_value() {
         ("redis://b:7001/0?tls=hunter", ["`tls`", "rediss://"]),
         ("redis://b:7001?password=hunter", ["`password`", "before the host"]),
         ("rediss://b:7001?auth_token=hunter", ["`auth_token`", "before the host"]),
-        ("redis://b:7001?database=hunter", ["`database`", "`db`"]),
+        ("redis://b:7001?database=hunter", ["`database`", "in the path"]),
+        ("redis+unix:///b:7001?database=hunter", ["`database`", "`db`"]),
         ("redis+unix:///b:7001?password=hunter", ["`password`", "`pass`"]),
         ("redis-sentinel://b:7001/m?sentinel_password=hunter", ["password`", "`sentinel_pass`"]),
         ("redis://b:7001?protocol=hunter", ["`protocol`", "resp3"]),
@@ -202,17 +202,77 @@ fn harmless_unknown_parts_are_ignored_with_warning() {
 }
 
 #[test]
-fn dbindex_is_ignored_and_warning_names_database_in_use() {
-    for (url, database) in
-        [("redis://a?dbindex=2", 0), ("redis://a/1?dbindex=2", 1), ("redis://a?dbindex=x&db=3", 3)]
-    {
-        assert_eq!(settings(url).db(), database, "{url}");
-        let ignored = ignored(url);
-        assert!(ignored.contains(&format!("database {database}")), "{url}: {ignored}");
-        assert!(ignored.contains("stop all hosts"), "{url}: {ignored}");
+fn db_parameter_selects_database_except_in_tcp_url_of_one_server() {
+    for url in ["redis://a?db=3", "redis://a/?db=3", "valkey://a?protocol=3&db=3"] {
+        let message = error_message(url);
+        assert!(message.contains("/3 keeps") && message.contains("/0 shares"), "{message}");
     }
-    for url in ["redis://a?dbindex=0", "redis://a?dbindex=2&db=2"] {
-        assert_eq!(ignored(url), "the parameter `dbindex`", "{url}");
+    for url in ["redis+unix:///a?db=3", "redis-cluster://a?db=3", "redis-sentinel://a/m?db=3"] {
+        let database = match parse(url).unwrap() {
+            Target::Standalone(server) => server.redis_settings().db(),
+            Target::Cluster(servers) => servers[0].redis_settings().db(),
+            Target::Sentinel { settings, .. } => settings.db(),
+        };
+        assert_eq!(database, 3, "{url}");
+    }
+}
+
+/// The usual ways to write a parameter name that consists of `words`.
+fn spellings(words: &[&str]) -> [String; 5] {
+    let capitalize = |word: &&str| word[..1].to_uppercase() + &word[1..];
+    let camel_case = words[0].to_owned() + &words[1..].iter().map(capitalize).collect::<String>();
+    [words.concat(), words.join("_"), words.join("-"), words.join("_").to_uppercase(), camel_case]
+}
+
+#[test]
+fn database_parameter_of_other_client_is_refused_only_for_another_database() {
+    for name in [spellings(&["db", "index"]), spellings(&["default", "database"])].concat() {
+        for (url, database) in [
+            ("redis://a?NAME=2", 0),
+            ("redis://a/1?NAME=0", 1),
+            ("redis://a?NAME=2&NAME=0", 0),
+            ("redis+unix:///a?NAME=2&db=3", 3),
+            ("redis-sentinel://a/m/1?NAME=2", 1),
+        ] {
+            let message = error_message(&url.replace("NAME", &name));
+            let advice = format!("remove it to keep the locks in database {database}");
+            assert!(message.contains(&name) && message.contains(&advice), "{message}");
+        }
+        for url in [
+            "redis://a?NAME=0",
+            "redis://a/2?NAME=2",
+            "redis://a?NAME=-1",
+            "redis+unix:///a?NAME=2&db=2",
+        ] {
+            assert_eq!(ignored(&url.replace("NAME", &name)), format!("the parameter `{name}`"));
+        }
+    }
+}
+
+#[test]
+fn tls_parameter_is_refused_in_plain_url_unless_it_is_false() {
+    let mut names = Vec::new();
+    for word in ["ssl", "tls", "secure"] {
+        names.extend(spellings(&[word]));
+        for switch in ["use", "enable", "enabled"] {
+            names.extend([spellings(&[switch, word]), spellings(&[word, switch])].concat());
+        }
+    }
+    for url in ["redis://a", "redis-cluster://a,b", "redis-sentinel://a/m"] {
+        let requests =
+            names.iter().flat_map(|name| ["", "=true", "=1"].map(|it| name.clone() + it));
+        for query in requests.chain(["scheme=tls", "Scheme=TLS"].map(str::to_owned)) {
+            let message = error_message(&format!("{url}?{query}"));
+            assert!(message.contains("rediss://") && message.contains("the locks"), "{message}");
+            #[cfg(any(feature = "tls-rustls", feature = "tls-native-tls"))]
+            parse(&format!("{}?{query}", url.replace("redis", "rediss"))).unwrap();
+        }
+        let others =
+            ["disableTls=true", "noSsl=true", "ttls=5", "sslprotocols=tls12", "scheme=tcp"];
+        let refusals = names.iter().flat_map(|name| ["=False", "=0"].map(|it| name.clone() + it));
+        for query in refusals.chain(others.map(str::to_owned)) {
+            parse(&format!("{url}?{query}")).unwrap();
+        }
     }
 }
 
