@@ -26,7 +26,7 @@ pub(crate) async fn list(
     limit: usize,
 ) -> Result<BTreeMap<String, LockStatus>> {
     engine.check_runtime()?;
-    let search = Search { prefix: &engine.settings.key_prefix, pattern, limit };
+    let search = Search { settings: &engine.settings, pattern, limit };
     let nodes = &engine.quorum;
     let search_results =
         join_all((0..nodes.node_count()).map(|node| nodes.client(node).search(&search))).await;

@@ -32,25 +32,89 @@ pub(super) async fn fetch(
     connection: &ManagedConnection,
     replied: &BTreeSet<&str>,
 ) -> Option<MissingMasters> {
-    let query = cmd("CLUSTER").arg("SLOTS").take();
-    let reply = connection.query_at(Some(replied.first()?), query).await;
-    match reply.and_then(|reply| parse_addresses(&reply).ok_or(Failure::UnexpectedReply)) {
-        Ok(masters) => compare(&masters, replied),
+    match fetch_slots(connection, replied.first()?).await {
+        Ok((_, masters)) => compare(&masters, replied),
         Err(failure) => Some(MissingMasters::Unknown(failure.to_string())),
     }
+}
+
+/// Fails with [`Failure::MissingMasters`] if a master that has not `replied` may have keys that begin with `prefix`.
+pub(super) async fn check_prefix(
+    connection: &ManagedConnection,
+    replied: &BTreeSet<&str>,
+    prefix: &str,
+) -> Result<(), Failure> {
+    let mut slots = Err(Failure::NotConnected);
+    for server in replied {
+        slots = fetch_slots(connection, server).await;
+        // A server that has left the cluster lists no slots.
+        if !matches!(slots, Err(Failure::UnexpectedReply)) {
+            break;
+        }
+    }
+    let (slots, masters) = slots?;
+    let description = match (compare(&masters, replied), master_of_prefix(&slots, prefix)) {
+        (None, _) => return Ok(()),
+        (_, Some(master)) if has_replied(&master, &masters, replied) => return Ok(()),
+        (_, Some(master)) => master,
+        (Some(MissingMasters::Addresses(addresses)), None) => addresses.join(", "),
+        (Some(_), None) => {
+            let missing = masters.iter().filter(|master| !has_replied(master, &masters, replied));
+            format!("some of {}", missing.map(String::as_str).collect::<Vec<_>>().join(", "))
+        }
+    };
+    Err(Failure::MissingMasters(description.into()))
+}
+
+/// Returns the reply of `server` to `CLUSTER SLOTS`, and the addresses of its masters.
+async fn fetch_slots(
+    connection: &ManagedConnection,
+    server: &str,
+) -> Result<(Value, BTreeSet<String>), Failure> {
+    let reply = connection.query_at(Some(server), cmd("CLUSTER").arg("SLOTS").take()).await?;
+    let masters = parse_addresses(&reply).ok_or(Failure::UnexpectedReply)?;
+    Ok((reply, masters))
 }
 
 /// Returns the `host:port` of each master in a reply to `CLUSTER SLOTS`. An empty reply, as from a server that has left the
 /// cluster, counts as unreadable.
 fn parse_addresses(reply: &Value) -> Option<BTreeSet<String>> {
-    let address = |range: &Value| match range.as_sequence()?.get(2)?.as_sequence()? {
+    reply.as_sequence().filter(|ranges| !ranges.is_empty())?.iter().map(master_of_range).collect()
+}
+
+fn master_of_range(range: &Value) -> Option<String> {
+    match range.as_sequence()?.get(2)?.as_sequence()? {
         [Value::BulkString(host), Value::Int(port), ..] => {
             Some(format!("{}:{port}", String::from_utf8_lossy(host)))
         }
         [Value::Nil, Value::Int(port), ..] => Some(format!(":{port}")),
         _ => None,
-    };
-    reply.as_sequence().filter(|ranges| !ranges.is_empty())?.iter().map(address).collect()
+    }
+}
+
+/// If `prefix` has a hash tag, so that all its keys share a slot, returns the master of that slot.
+#[cfg(feature = "cluster")]
+fn master_of_prefix(slots: &Value, prefix: &str) -> Option<String> {
+    use redis::cluster_routing::Slot;
+
+    let slot = Slot::for_key(crate::types::key::hash_tag(prefix)?);
+    // redis-rs does not expose the number of a slot.
+    let number = i64::from((0..=u16::MAX).find(|number| Slot::new(*number) == Some(slot))?);
+    let has_slot = |range: &&Value| matches!(range.as_sequence(), Some([Value::Int(first), Value::Int(last), ..]) if (*first..=*last).contains(&number));
+    master_of_range(slots.as_sequence()?.iter().find(has_slot)?)
+}
+
+#[cfg(not(feature = "cluster"))]
+const fn master_of_prefix(_slots: &Value, _prefix: &str) -> Option<String> {
+    None
+}
+
+/// Whether `master` has replied. If redis-rs spells its host differently, a port that no other master has identifies it.
+fn has_replied(master: &str, masters: &BTreeSet<String>, replied: &BTreeSet<&str>) -> bool {
+    let has_same_port = |other: &str| other.rsplit(':').next() == master.rsplit(':').next();
+    replied.contains(master)
+        || masters.iter().filter(|other| has_same_port(other)).count() == 1
+            && replied.iter().any(|other| has_same_port(other))
 }
 
 fn compare(masters: &BTreeSet<String>, replied: &BTreeSet<&str>) -> Option<MissingMasters> {
@@ -124,6 +188,14 @@ mod tests {
             let found = missing(&[(hosts[0], 1), (hosts[1], 2)], &["a:1"]);
             assert_eq!(found, Some(Count { missing: 1, total: 2 }), "{hosts:?}");
         }
+    }
+
+    #[test]
+    fn master_is_identified_by_address_or_by_port_of_its_own() {
+        let masters = ["a:1", "b:1", ":2", ":3"].map(str::to_owned).into();
+        let replied = ["a:1", "a:2"].into();
+        let found = ["a:1", "b:1", ":2", ":3"].map(|it| has_replied(it, &masters, &replied));
+        assert_eq!(found, [true, false, true, false]);
     }
 
     #[test]

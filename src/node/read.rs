@@ -12,7 +12,7 @@ use std::{
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{info::is_key_error, memory::Store};
+use super::{info::is_key_error, memory::Store, missing_masters};
 use crate::{
     connection::ManagedConnection,
     error::NodeError,
@@ -20,6 +20,7 @@ use crate::{
     types::{
         SmallList,
         key::{FencingConfig, Key},
+        settings::Settings,
         token::OwnerToken,
     },
 };
@@ -32,8 +33,8 @@ const MAX_OWNER_LEN: usize = 256;
 /// Parameters of a search for locks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search<'a> {
-    /// The manager's key prefix, matched literally.
-    pub(crate) prefix: &'a str,
+    /// The manager's settings. Its key prefix is matched literally.
+    pub(crate) settings: &'a Settings,
     /// A `SCAN` pattern for the rest of the key.
     pub(crate) pattern: &'a str,
     /// The search stops once it has found at least this many locks.
@@ -46,7 +47,23 @@ impl Search<'_> {
         &self,
         connection: &ManagedConnection,
     ) -> Result<BTreeSet<String>, NodeError> {
-        self.scan_servers(connection).await.map_err(|failure| connection.error(failure))
+        let mut result = self.scan_servers(connection).await;
+        // redis-rs finds a new or restarted master only through a key. Replacing the manager's connection would disturb its
+        // locks, so the search is repeated on another.
+        if matches!(result, Err(Failure::MissingMasters(_))) {
+            let temporary = connection.new_to_same_node(self.settings);
+            temporary.connect().await;
+            let repeated = self.scan_servers(&temporary).await;
+            // Other failures do not name the master.
+            if matches!(repeated, Ok(_) | Err(Failure::MissingMasters(_))) {
+                result = repeated;
+            }
+        }
+        result.map_err(|failure| connection.error(failure))
+    }
+
+    fn prefix(&self) -> &str {
+        &self.settings.key_prefix
     }
 
     async fn scan_servers(
@@ -55,7 +72,7 @@ impl Search<'_> {
     ) -> Result<BTreeSet<String>, Failure> {
         let pattern = self.full_pattern();
         let mut found_keys = BTreeSet::new();
-        for server in server_addresses(connection).await? {
+        for server in server_addresses(connection, self.prefix()).await? {
             let mut cursor = 0;
             while found_keys.len() < self.limit {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
@@ -117,8 +134,12 @@ impl Search<'_> {
     /// Converts a Redis key name to a lock key. Returns `None` for fencing counters and names that cannot be locks.
     fn parse_key(&self, name: Vec<u8>) -> Option<Key> {
         let name = String::from_utf8(name).ok()?;
-        Key::new(self.prefix, name.strip_prefix(self.prefix)?.to_owned(), FencingConfig::default())
-            .ok()
+        Key::new(
+            self.prefix(),
+            name.strip_prefix(self.prefix())?.to_owned(),
+            FencingConfig::default(),
+        )
+        .ok()
     }
 
     /// Returns the keys, without the prefix, of the matching locks on an in-memory node.
@@ -132,7 +153,7 @@ impl Search<'_> {
 
     /// Returns the `SCAN` pattern: the prefix with its glob characters escaped, followed by `pattern`.
     fn full_pattern(&self) -> String {
-        let escaped = self.prefix.chars().flat_map(|c| {
+        let escaped = self.prefix().chars().flat_map(|c| {
             let escape = matches!(c, '*' | '?' | '[' | ']' | '\\').then_some('\\');
             escape.into_iter().chain([c])
         });
@@ -140,18 +161,24 @@ impl Search<'_> {
     }
 }
 
-/// Returns the addresses of a cluster's masters, or a single `None` for any other node.
-async fn server_addresses(connection: &ManagedConnection) -> Result<Vec<Option<String>>, Failure> {
+/// Returns the addresses of a cluster's masters, or a single `None` for any other node. Fails if a master is missing that
+/// may have keys with `prefix`.
+async fn server_addresses(
+    connection: &ManagedConnection,
+    prefix: &str,
+) -> Result<Vec<Option<String>>, Failure> {
     if !connection.is_cluster() {
         return Ok(vec![None]);
     }
     let replies = connection.query(&[cmd("INFO").arg("server").take()]).await?.pop();
-    match replies.unwrap_or(Err(Failure::UnexpectedReply))? {
-        Value::Map(infos) => {
-            infos.into_iter().map(|(address, _)| decode_reply(address).map(Some)).collect()
-        }
-        _ => Err(Failure::UnexpectedReply),
-    }
+    let Value::Map(infos) = replies.unwrap_or(Err(Failure::UnexpectedReply))? else {
+        return Err(Failure::UnexpectedReply);
+    };
+    let addresses: Vec<String> =
+        infos.into_iter().map(|(address, _)| decode_reply(address)).collect::<Result<_, _>>()?;
+    let replied = addresses.iter().map(String::as_str).collect();
+    missing_masters::check_prefix(connection, &replied, prefix).await?;
+    Ok(addresses.into_iter().map(Some).collect())
 }
 
 /// Whether a read failed because the user may not access the key, or the key has moved or changed type since the scan.

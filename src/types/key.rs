@@ -175,7 +175,7 @@ fn lock_of_fence_name(name: &str) -> Option<&str> {
 
 /// The part between the first `{` and the next `}`, if there is one and it is not empty.
 /// See "Hash tags" in the Redis cluster specification.
-fn hash_tag(key: &str) -> Option<&str> {
+pub(crate) fn hash_tag(key: &str) -> Option<&str> {
     let (_, rest) = key.split_once('{')?;
     let (tag, _) = rest.split_once('}')?;
     Some(tag).filter(|tag| !tag.is_empty())

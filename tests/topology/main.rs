@@ -30,6 +30,7 @@ mod connections;
 mod contention;
 mod error_texts;
 mod failover;
+mod list;
 mod lookups;
 mod notices;
 mod pools;

@@ -30,6 +30,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Longer, because a search that misses a master connects to the whole cluster.
+const POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
 const LIMIT_REACHED: &str = "there may be more (--limit)";
 /// Switches to the alternate screen, hides the cursor and disables line wrapping.
 const ENTER_ALT_SCREEN: &[u8] = b"\x1b[?1049h\x1b[?25l\x1b[?7l";
@@ -167,6 +169,7 @@ pub(super) async fn watch(
                 }
             },
             locks = async { sleep_until(next_poll).await; held_locks(pattern, limit, manager).await } => {
+                let interval = if locks.is_ok() { POLL_INTERVAL } else { POLL_INTERVAL_AFTER_ERROR };
                 match locks {
                     Ok(locks) => table.update(locks),
                     Err(error @ (Error::Config { .. } | Error::Closed)) => return Err(error.into()),
@@ -174,7 +177,7 @@ pub(super) async fn watch(
                 }
                 table.draw();
                 // Poll less often if a scan is slow, to limit the load on the servers.
-                next_poll = Instant::now() + POLL_INTERVAL.max(next_poll.elapsed() * 4);
+                next_poll = Instant::now() + interval.max(next_poll.elapsed() * 4);
             }
         }
     }

@@ -1,0 +1,108 @@
+//! `list` on a cluster whose masters are not all connected.
+
+use redlatch::{LockManager, Node};
+
+use crate::cluster_fixture::{Cluster, node_id, wait_until};
+use crate::support::{Server, eventually, secs, with_timeout};
+
+/// One key on each of three masters, in their order.
+const KEYS: [&str; 3] = ["{b}", "{c}", "{a}"];
+
+async fn hold(manager: &LockManager, keys: &[&str]) {
+    for key in keys {
+        with_timeout(manager.lock(*key).acquire()).await.unwrap().forget();
+    }
+}
+
+async fn list(manager: &LockManager) -> Result<Vec<String>, String> {
+    match with_timeout(manager.list("*", 100)).await {
+        Ok(locks) => Ok(locks.into_keys().collect()),
+        Err(error) if error.is_unavailable() => Err(error.to_string()),
+        Err(error) => panic!("{error:?}"),
+    }
+}
+
+/// The end of the error for a missing `master`. Its address alone is also part of the node's name.
+fn names_master(master: &Server) -> String {
+    format!("a master of the cluster: {}", master.name())
+}
+
+fn client_count(server: &Server) -> usize {
+    server.query::<String>(&["CLIENT", "LIST", "TYPE", "normal"]).lines().count()
+}
+
+#[tokio::test]
+async fn list_names_master_that_is_down_and_is_complete_after_its_return() {
+    for uses_pool in [false, true] {
+        let cluster = Cluster::with_masters(3);
+        cluster.configure("cluster-node-timeout", "120000");
+        let master = &cluster.servers[1];
+        hold(&cluster.manager(), &KEYS).await;
+        master.command(&["SAVE"]);
+        master.kill();
+        let node: Node = if uses_pool { cluster.pool().into() } else { cluster.node() };
+        let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
+        for _ in 0..2 {
+            let error = list(&manager).await.unwrap_err();
+            assert!(error.ends_with(&names_master(master)), "{error}");
+        }
+
+        master.restart();
+        wait_until("the master serves its slots", || {
+            master.try_query::<bool>(&["EXISTS", KEYS[1]]) == Ok(true)
+        });
+        assert_eq!(list(&manager).await.unwrap(), ["{a}", "{b}", "{c}"]);
+    }
+}
+
+#[tokio::test]
+async fn list_finds_new_shard_on_connection_that_ends_with_call() {
+    let cluster = Cluster::with_empty_master(1);
+    let (old_master, manager) = (&cluster.servers[0], cluster.manager());
+    let guard = with_timeout(manager.lock("stays").acquire()).await.unwrap();
+    let (clients, accepted) = (client_count(old_master), old_master.accepted());
+    assert_eq!(list(&manager).await.unwrap(), ["stays"]);
+    assert_eq!(old_master.accepted(), accepted, "no master is missing, so one search is enough");
+
+    let migration = cluster.start_migration("moves");
+    migration.finish();
+    let client_ids = || {
+        let clients: String = old_master.query(&["CLIENT", "LIST", "TYPE", "normal"]);
+        clients.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    let ids_before = client_ids();
+    assert_eq!(ids_before.len(), clients);
+    assert_eq!(list(&manager).await.unwrap(), ["stays"]);
+    eventually("only the manager's connection is left", async || client_ids() == ids_before).await;
+
+    hold(&cluster.manager(), &["moves"]).await;
+    assert_eq!(list(&manager).await.unwrap(), ["moves", "stays"]);
+    with_timeout(guard.release()).await.unwrap();
+}
+
+#[tokio::test]
+async fn list_with_hash_tag_in_prefix_needs_only_master_of_that_slot() {
+    let cluster = Cluster::with_masters(3);
+    let manager = |tag| cluster.builder().key_prefix(format!("app:{tag}:")).build().unwrap();
+    hold(&manager(KEYS[0]), &["k"]).await;
+    cluster.servers[1..].iter().for_each(Server::kill);
+    assert_eq!(list(&manager(KEYS[0])).await.unwrap(), ["k"]);
+    let error = list(&manager(KEYS[1])).await.unwrap_err();
+    assert!(error.ends_with(&names_master(&cluster.servers[1])), "{error}");
+}
+
+/// Such a server replies to `CLUSTER SLOTS` with an empty list, and the manager remains connected to it.
+#[tokio::test]
+async fn list_works_after_master_has_left_cluster() {
+    let cluster = Cluster::with_empty_master(1);
+    let migration = cluster.start_migration("k");
+    migration.finish();
+    let manager = cluster.manager();
+    assert_eq!(list(&manager).await.unwrap(), Vec::<String>::new());
+    // The first address is queried first.
+    let mut servers: Vec<_> = cluster.servers.iter().collect();
+    servers.sort_by_key(|server| server.name());
+    servers[0].command(&["CLUSTER", "RESET"]);
+    servers[1].command(&["CLUSTER", "FORGET", &node_id(servers[0])]);
+    assert_eq!(list(&manager).await.unwrap(), Vec::<String>::new());
+}
