@@ -38,7 +38,7 @@ use crate::{
             slots::{Slot, Slots},
         },
     },
-    error::Error,
+    error::{Error, NodeError},
     logging::Instrument,
     rt::random,
     types::{
@@ -284,6 +284,10 @@ impl<'a> SlotSearch<'a> {
         {
             // The failure may be specific to this key: a permanent error on it, or a cluster shard that is down.
             self.unusable_indices.push(index);
+            // After a dropped connection, this lock may be the only free one, so the others must not decide the result.
+            if failure.error.node_errors().iter().any(NodeError::is_disconnect) {
+                self.failures.mark_inconclusive();
+            }
         } else {
             return Err(self.last_held_error_if_timed_out(failure));
         }
