@@ -35,6 +35,7 @@ mod lookups;
 mod notices;
 mod pools;
 mod preflight;
+mod proxied_cluster;
 #[cfg(feature = "cli")]
 mod renewed_certificates;
 mod resharding;
