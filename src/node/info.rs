@@ -13,7 +13,7 @@ use crate::{
     connection::{ManagedConnection, quarantine::parse_run_id},
     error::NodeError,
     protocol::{
-        error::{self, Failure, TurnKeyError},
+        error::{self, Failure, NOT_A_MEMBER, TurnKeyError},
         script::CHECK_ACL,
     },
     rt::clock::wall_micros,
@@ -64,6 +64,11 @@ impl InfoRequest<'_> {
             let replied = node_info.servers.iter().filter_map(|server| server.address.as_deref());
             node_info.missing_masters =
                 missing_masters::fetch(connection, &replied.collect()).await;
+            if node_info.missing_masters.is_some() {
+                let error = connection.query_at(None, cmd("PING")).await.err();
+                node_info.rejected_masters =
+                    error.map(|it| it.to_string()).filter(|text| text.contains(NOT_A_MEMBER));
+            }
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
                 server.write_error = self.fetch_write_error(connection, server).await;
             }
@@ -214,6 +219,7 @@ impl InfoRequest<'_> {
             acl,
             turn_key_error: None,
             missing_masters: None,
+            rejected_masters: None,
             replay_risk: None,
         }
     }
@@ -329,6 +335,8 @@ pub(crate) struct NodeInfo {
     pub(crate) turn_key_error: Option<TurnKeyError>,
     /// The masters of a cluster that are not in `servers`.
     pub(crate) missing_masters: Option<MissingMasters>,
+    /// Names those of the missing masters that may belong to another cluster, with the reasons.
+    pub(crate) rejected_masters: Option<String>,
     /// Why the node may not restore the locks from its append-only file.
     pub(crate) replay_risk: Option<ReplayRisk>,
 }

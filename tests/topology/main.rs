@@ -39,6 +39,7 @@ mod proxied_cluster;
 #[cfg(feature = "cli")]
 mod renewed_certificates;
 mod resharding;
+mod reused_address;
 mod sentinel;
 mod sentinel_fixture;
 mod silent_master;

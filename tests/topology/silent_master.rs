@@ -200,7 +200,8 @@ async fn first_query_goes_to_master_of_first_key() {
         let manager = builder.node_timeout(secs(10)).build().unwrap();
         with_timeout(manager.lock(KEY).acquire()).await.unwrap().release().await.unwrap();
     }
-    assert_eq!(queries_on_other_shards(&cluster, KEY), 0);
+    // Each manager checks its socket to each of the two other masters once.
+    assert_eq!(queries_on_other_shards(&cluster, KEY), 10 * 2);
 }
 
 #[tokio::test]

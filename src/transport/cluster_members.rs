@@ -1,0 +1,284 @@
+//! [`Members`]: which servers belong to the cluster of one connection, and why others were rejected.
+//!
+//! The *known topology* is the latest reply to `CLUSTER SLOTS` that the connection has read on an admitted socket, or at first from
+//! a seed. The reply to a check never sets it. Otherwise the nearest seed would define the cluster, and a cluster that was rebuilt
+//! with new node IDs would be rejected permanently.
+//!
+//! redis-rs discards the error of a failed connect, and returns the `MOVED` of a later try instead. So rejections are recorded here,
+//! and added to the errors that callers get.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Mutex,
+    time::Duration,
+};
+
+use redis::{RedisError, Value, make_extension_error};
+use tokio::time::Instant;
+
+use super::{standalone::Address, url};
+use crate::{logging, protocol::error::NOT_A_MEMBER, rt::lock, targets};
+
+/// For how long a rejection is reported. redis-rs may not connect to that address again until a key needs it, and the right
+/// server may have returned by then.
+const REJECTION_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The known topology of one cluster connection, and its recent rejections.
+#[derive(Default)]
+pub(crate) struct Members(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    known: Option<Topology>,
+    /// By the address to which redis-rs connected.
+    rejections: BTreeMap<Address, Rejection>,
+}
+
+struct Rejection {
+    description: String,
+    expires_at: Instant,
+}
+
+/// The servers in a reply to `CLUSTER SLOTS`.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Topology {
+    /// Empty if the reply has no node IDs, or an empty one.
+    ids: HashSet<Vec<u8>>,
+    addresses: HashSet<Address>,
+    masters: HashSet<Address>,
+}
+
+impl Members {
+    pub(super) fn is_known(&self) -> bool {
+        lock(&self.0).known.is_some()
+    }
+
+    /// Makes `slots` the known topology, even if all its IDs are new. Returns `false` instead if it lists no server.
+    pub(super) fn update(&self, slots: &Value) -> bool {
+        let topology = Topology::parse(slots);
+        let has_servers = !topology.addresses.is_empty();
+        if has_servers {
+            lock(&self.0).known = Some(topology);
+        }
+        has_servers
+    }
+
+    /// Whether the server at `address`, which replied with `slots`, belongs to the cluster. If so, forgets its rejection.
+    pub(super) fn admit(&self, address: &Address, slots: &Value) -> bool {
+        let topology = Topology::parse(slots);
+        let mut state = lock(&self.0);
+        let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(&topology));
+        if is_member {
+            state.rejections.remove(address);
+        }
+        is_member
+    }
+
+    /// Records that the server at `address` was rejected, and logs it unless it was recently. Returns the description.
+    pub(super) fn reject(&self, address: &Address, reason: &str) -> String {
+        let server = url::host_and_port(&address.0, address.1);
+        let description = format!("{server} {NOT_A_MEMBER}, and is not used: {reason}");
+        let expires_at = Instant::now() + REJECTION_LIFETIME;
+        let rejection = Rejection { description: description.clone(), expires_at };
+        let mut state = lock(&self.0);
+        state.rejections.retain(|_, rejection| rejection.is_current());
+        let is_new = state.rejections.insert(address.clone(), rejection).is_none();
+        drop(state);
+        if is_new {
+            logging::warn!(
+                target: targets::NODE,
+                %server,
+                cause = reason,
+                "not using a server that may not belong to the cluster"
+            );
+        }
+        description
+    }
+
+    /// If `error` redirects to a rejected server, replaces its text with the reason. The code stays, so that it is handled as before.
+    pub(super) fn explain(&self, error: RedisError) -> RedisError {
+        let describe = || {
+            let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
+            let target = (host.to_owned(), port.parse().ok()?);
+            let description = lock(&self.0).rejection_of(&target)?.to_owned();
+            Some(make_extension_error(error.code()?.to_owned(), Some(description)))
+        };
+        describe().unwrap_or(error)
+    }
+
+    /// Fails with the descriptions of the known masters that were rejected, if there are any.
+    pub(super) fn check_masters(&self) -> Result<(), RedisError> {
+        let state = lock(&self.0);
+        let masters = state.known.iter().flat_map(|known| &known.masters);
+        let mut descriptions: Vec<_> = masters.filter_map(|it| state.rejection_of(it)).collect();
+        if descriptions.is_empty() {
+            return Ok(());
+        }
+        descriptions.sort_unstable();
+        // With a code, the error counts as a reply, and does not end the connection.
+        Err(make_extension_error("ERR".to_owned(), Some(descriptions.join("; "))))
+    }
+}
+
+impl State {
+    /// Describes the current rejection of the server that announces this address, if there is one.
+    fn rejection_of(&self, (host, port): &Address) -> Option<&str> {
+        // redis-rs connects to another host if none is announced, or through a `SingleEndpoint`. The port then identifies a server.
+        let is_only_host =
+            || self.known.iter().flat_map(|known| &known.addresses).all(|(other, _)| other == host);
+        let (_, rejection) = self.rejections.iter().find(|(rejected, rejection)| {
+            rejection.is_current() && rejected.1 == *port && (rejected.0 == *host || is_only_host())
+        })?;
+        Some(&rejection.description)
+    }
+}
+
+impl Rejection {
+    fn is_current(&self) -> bool {
+        Instant::now() < self.expires_at
+    }
+}
+
+impl Topology {
+    /// Skips whatever is not a server, so that an error or another reply gives an empty topology.
+    fn parse(slots: &Value) -> Self {
+        let mut topology = Self::default();
+        let ranges = slots.as_sequence().unwrap_or_default().iter().filter_map(Value::as_sequence);
+        for range in ranges {
+            for (index, server) in range.iter().filter_map(Value::as_sequence).enumerate() {
+                let bytes = |index: usize| match server.get(index) {
+                    Some(Value::BulkString(bytes)) => Some(&**bytes),
+                    _ => None,
+                };
+                let Some(Value::Int(port)) = server.get(1) else { continue };
+                let Ok(port) = u16::try_from(*port) else { continue };
+                let address = (String::from_utf8_lossy(bytes(0).unwrap_or_default()).into(), port);
+                if index == 0 {
+                    topology.masters.insert(Address::clone(&address));
+                }
+                topology.addresses.insert(address);
+                topology.ids.extend(bytes(2).map(<[u8]>::to_vec));
+            }
+        }
+        // A Dragonfly replica reports an empty ID for its master.
+        if topology.ids.contains(&[][..]) {
+            topology.ids.clear();
+        }
+        topology
+    }
+
+    /// Whether a server that reports `other` belongs to this cluster. Proxies may report no IDs, or different ones on each socket.
+    fn overlaps(&self, other: &Self) -> bool {
+        self.ids.is_empty()
+            || !self.ids.is_disjoint(&other.ids)
+            || self.addresses == other.addresses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+    use redis::parse_redis_value;
+
+    use super::*;
+    use crate::protocol::error::Failure;
+
+    type Server<'a> = (&'a str, u16, Option<&'a str>);
+
+    /// A reply to `CLUSTER SLOTS` with one range for each shard, whose first server is the master.
+    fn slots(shards: &[&[Server<'_>]]) -> Value {
+        let text = |text: &str| Value::BulkString(text.into());
+        let server = |(host, port, id): &Server<'_>| {
+            let address = [text(host), Value::Int((*port).into())];
+            Value::Array(address.into_iter().chain(id.map(text)).collect())
+        };
+        let range = |servers: &&[Server<'_>]| {
+            Value::Array(
+                [0, 1].map(Value::Int).into_iter().chain(servers.iter().map(server)).collect(),
+            )
+        };
+        Value::Array(shards.iter().map(range).collect())
+    }
+
+    fn members(known: &[Server<'_>]) -> Members {
+        let members = Members::default();
+        assert!(members.update(&slots(&[known])));
+        members
+    }
+
+    fn address(host: &str, port: u16) -> Address {
+        (host.to_owned(), port)
+    }
+
+    fn moved(target: &str) -> RedisError {
+        let reply = parse_redis_value(format!("-MOVED 7 {target}\r\n").as_bytes());
+        reply.and_then(Value::extract_error).unwrap_err()
+    }
+
+    #[test]
+    fn server_is_admitted_for_shared_id_or_same_addresses() {
+        let members = members(&[("a", 1, Some("A")), ("b", 1, Some("B"))]);
+        let admits = |slots: Value| members.admit(&address("a", 1), &slots);
+        assert!(admits(slots(&[&[("c", 1, Some("C")), ("d", 1, Some("B"))]])));
+        assert!(admits(slots(&[&[("a", 1, Some("C"))], &[("b", 1, None)]])));
+        // The first check has not made `C` known.
+        assert!(!admits(slots(&[&[("a", 1, Some("C"))]])));
+        assert!(!admits(slots(&[])));
+    }
+
+    #[test]
+    fn known_topology_with_missing_or_empty_id_admits_any_server() {
+        for known in [&[("a", 1, None)][..], &[("a", 1, Some("")), ("b", 1, Some("B"))]] {
+            assert!(members(known).admit(&address("c", 1), &slots(&[&[("c", 1, Some("C"))]])));
+        }
+    }
+
+    #[test]
+    fn update_replaces_known_topology_unless_it_lists_no_server() {
+        let (members, rebuilt) =
+            (members(&[("a", 1, Some("A"))]), slots(&[&[("b", 1, Some("B"))]]));
+        assert!(!members.update(&slots(&[])) && !members.admit(&address("b", 1), &rebuilt));
+        assert!(members.update(&rebuilt) && members.admit(&address("b", 1), &rebuilt));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rejection_of_master_is_reported_until_it_expires() {
+        let members = members(&[("a", 1, Some("A")), ("replica", 1, Some("B"))]);
+        members.reject(&address("replica", 1), "reason");
+        members.check_masters().unwrap();
+        let description = members.reject(&address("a", 1), "NOAUTH Authentication required");
+        for error in [members.check_masters().unwrap_err(), members.explain(moved("a:1"))] {
+            let failure = Failure::from(error);
+            assert_eq!(failure.to_string(), description);
+            assert!(!failure.is_permanent() && !failure.breaks_connection());
+        }
+        assert_eq!(members.explain(moved("a:1")).code(), Some("MOVED"));
+        assert_eq!(members.explain(moved("b:1")), moved("b:1"));
+        tokio::time::advance(REJECTION_LIFETIME).await;
+        members.check_masters().unwrap();
+    }
+
+    #[test]
+    fn rejection_is_found_by_port_if_all_servers_announce_one_host() {
+        let members = members(&[("", 1, Some("A")), ("", 2, Some("B"))]);
+        let description = members.reject(&address("seed", 1), "reason");
+        assert_eq!(members.explain(moved(":1")).detail(), Some(&*description));
+        assert_eq!(members.explain(moved(":2")).detail(), moved(":2").detail());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn parse_returns_all_servers(shards in vec(vec(("[ab:é]{0,2}", 1..4u16, "[AB]{1,2}"), 1..4), 0..6)) {
+            let servers: Vec<Vec<_>> =
+                shards.iter().map(|shard| shard.iter().map(|(host, port, id)| (&**host, *port, Some(&**id))).collect()).collect();
+            let expected = Topology {
+                ids: shards.iter().flatten().map(|(.., id)| id.clone().into_bytes()).collect(),
+                addresses: shards.iter().flatten().map(|(host, port, _)| address(host, *port)).collect(),
+                masters: shards.iter().map(|shard| address(&shard[0].0, shard[0].1)).collect(),
+            };
+            prop_assert_eq!(Topology::parse(&slots(&Vec::from_iter(servers.iter().map(Vec::as_slice)))), expected);
+        }
+    }
+}

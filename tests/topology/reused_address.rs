@@ -1,0 +1,226 @@
+//! A cluster uses no other Redis that has got the address of one of its servers, but still uses its own servers.
+
+use std::thread;
+
+use redlatch::deadpool_redis::redis::{self, Value};
+use redlatch::{Error, LockManager, Node};
+
+use crate::cluster_fixture::{Cluster, node_id, wait_until};
+use crate::proxied_cluster::{ProxiedCluster, close_sockets};
+use crate::support::{
+    LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, eventually, secs, with_timeout,
+};
+
+/// A key on the second of three masters, which the managers do not have as a seed.
+const KEY: &str = "{c}";
+const KEY_ON_FIRST_MASTER: &str = "{b}";
+const NOT_A_MEMBER: &str = "may not belong to the cluster";
+/// The crashed master's replica connects to its address too, and would replace its data with that of the other Redis.
+const NO_REPLICATION: [&str; 6] = ["--rename-command", "psync", "", "--rename-command", "sync", ""];
+
+#[tokio::test]
+async fn single_server_grants_no_lock_before_failover() {
+    let other = Server::start_with(&NO_REPLICATION);
+    assert_rejected_before_failover(&other, "cluster support disabled").await;
+    assert_eq!(other.script_calls(), 0);
+}
+
+#[tokio::test]
+async fn other_cluster_grants_no_lock_before_failover() {
+    let other = Cluster::with_args(1, &[NO_REPLICATION.to_vec()]);
+    assert_rejected_before_failover(&other.servers[0], "none of the known servers").await;
+    assert_eq!(other.servers[0].script_calls(), 0);
+}
+
+#[tokio::test]
+async fn server_with_password_does_not_block_shard_after_failover() {
+    let other = Server::start();
+    other.command(&["CONFIG", "SET", "requirepass", "other"]);
+    assert_rejected_before_failover(&other, "Authentication required").await;
+}
+
+#[tokio::test]
+async fn single_server_grants_no_lock_after_failover() {
+    assert_rejected_after_failover(&Server::start()).await;
+}
+
+#[tokio::test]
+async fn other_cluster_grants_no_lock_after_failover() {
+    assert_rejected_after_failover(&Cluster::with_masters(1).servers[0]).await;
+}
+
+#[tokio::test]
+async fn server_that_was_busy_during_connect_is_checked_later() {
+    for is_member in [true, false] {
+        let (proxied, other) = (ProxiedCluster::start(3, 0), Server::start());
+        let server = if is_member { &proxied.cluster.servers[1] } else { &other };
+        proxied.proxies[1].set_upstream(server);
+        let manager = new_manager(&proxied);
+        let script = start_endless_script(server);
+        let _guard = with_timeout(manager.lock(KEY_ON_FIRST_MASTER).acquire()).await.unwrap();
+        server.command(&["SCRIPT", "KILL"]);
+        script.join().unwrap();
+        let result = with_timeout(manager.lock(KEY).try_acquire()).await;
+        assert_eq!(result.is_ok(), is_member, "{result:?}");
+        assert_eq!(other.get(KEY), None);
+    }
+}
+
+#[tokio::test]
+async fn master_without_permission_for_cluster_slots_is_named_until_it_has_it() {
+    let cluster = Cluster::with_masters(3);
+    cluster.create_user(&["~*", "&*", "+@all"]);
+    let master = cluster.master_for(KEY);
+    master.command(&["ACL", "SETUSER", "locks", "-cluster"]);
+    let url = format!("redis-cluster://locks:secret@{}", cluster.servers[0].name());
+    let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
+    assert_cause_is_reported(&manager, &master.name(), "no permissions").await;
+
+    master.command(&["ACL", "SETUSER", "locks", "+cluster"]);
+    eventually("the lock is granted", async || manager.lock(KEY).try_acquire().await.is_ok()).await;
+    with_timeout(manager.ping()).await[0].round_trip().unwrap();
+}
+
+#[tokio::test]
+async fn connect_names_other_redis_at_only_announced_address() {
+    let other = Server::start();
+    let cluster = Cluster::with_announced_port(other.port());
+    let error = with_timeout(cluster.manager().lock(KEY).try_acquire()).await.unwrap_err();
+    assert!(error.to_string().contains(&format!("{} {NOT_A_MEMBER}", other.name())), "{error}");
+}
+
+#[tokio::test]
+async fn cluster_rebuilt_at_other_addresses_is_used() {
+    let [old, new] = [Cluster::with_masters(3), Cluster::with_masters(3)];
+    let seed = Proxy::start(&old.servers[0]);
+    let manager = manager_with_seed(&seed);
+    with_timeout(manager.lock(KEY).acquire()).await.unwrap().forget();
+    seed.set_upstream(&new.servers[0]);
+    old.servers.iter().for_each(Server::kill);
+    eventually("the lock is granted", async || manager.lock(KEY).try_acquire().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn cluster_rebuilt_with_new_ids_at_same_addresses_is_used_at_once() {
+    let cluster = Cluster::with_masters(1);
+    let (server, manager) = (&cluster.servers[0], cluster.manager());
+    with_timeout(manager.lock(KEY).acquire()).await.unwrap().release().await.unwrap();
+    server.command(&["FLUSHALL"]);
+    server.command(&["CLUSTER", "RESET", "HARD"]);
+    let slots: Vec<_> = (0..16_384).map(|slot| slot.to_string()).collect();
+    let add_slots = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
+    server.command(&add_slots.collect::<Vec<_>>());
+    wait_until("the cluster is up", || server.try_query::<Value>(&["GET", KEY]).is_ok());
+    close_sockets(server);
+    let _guard = with_timeout(manager.lock(KEY).try_acquire()).await.unwrap();
+}
+
+async fn assert_rejected_before_failover(other: &Server, reason: &str) {
+    let (proxied, idle) = cluster_with_held_lock().await;
+    let own_lock = with_timeout(idle.lock(KEY_ON_FIRST_MASTER).acquire()).await.unwrap();
+    replace_master(&proxied, other);
+    let new = new_manager(&proxied);
+    let address = proxied.proxies[1].address().to_string();
+    assert_cause_is_reported(&new, &address, reason).await;
+    eventually("the idle manager names the cause", async || {
+        try_held_lock(&idle).await.to_string().contains(reason)
+    })
+    .await;
+    // The other server's error is no reason to stop waiting for the failover.
+    let waiter = with_timeout(new.lock(KEY).wait_timeout(secs(1)).acquire()).await.unwrap_err();
+    assert!(waiter.is_timeout(), "{waiter:?}");
+
+    fail_over(&proxied.cluster);
+    for manager in [&idle, &new] {
+        eventually("the holder is found", async || try_held_lock(manager).await.is_contended())
+            .await;
+        with_timeout(manager.ping()).await[0].round_trip().unwrap();
+    }
+    with_timeout(own_lock.release()).await.unwrap();
+}
+
+async fn assert_rejected_after_failover(other: &Server) {
+    let (proxied, idle) = cluster_with_held_lock().await;
+    proxied.cluster.servers[1].kill();
+    fail_over(&proxied.cluster);
+    other.reset_calls();
+    replace_master(&proxied, other);
+    // The routine query of the masters finds the closed socket. redis-rs then keeps its slot map, and pings a new socket.
+    advance_clock(MAX_WAIT).await;
+    eventually("the manager has reconnected", async || other.calls("ping") > 0).await;
+    with_timeout(idle.inspect(KEY_ON_FIRST_MASTER)).await.unwrap();
+    eventually("the holder is found", async || try_held_lock(&idle).await.is_contended()).await;
+    assert_eq!(other.script_calls(), 0);
+}
+
+/// Checks that an acquire, `ping` and `preflight` all name `address` and `reason`.
+async fn assert_cause_is_reported(manager: &LockManager, address: &str, reason: &str) {
+    let acquire = with_timeout(manager.lock(KEY).try_acquire()).await.unwrap_err();
+    let ping = with_timeout(manager.ping()).await[0].round_trip().unwrap_err().clone();
+    let ping = std::error::Error::source(&ping).unwrap().to_string();
+    let preflight = with_timeout(manager.preflight()).await;
+    for text in [acquire.to_string(), ping, preflight.to_string()] {
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains(&format!("{address} {NOT_A_MEMBER}")), "{text}");
+        assert!(text.contains(reason) && !text.contains("redis-cluster://"), "{text}");
+    }
+}
+
+/// Returns a cluster in which another client holds [`KEY`], and a manager that is connected to it.
+async fn cluster_with_held_lock() -> (ProxiedCluster, LockManager) {
+    let proxied = ProxiedCluster::start(3, 3);
+    let cluster = &proxied.cluster;
+    cluster.configure("cluster-replica-no-failover", "yes");
+    let master = &cluster.servers[1];
+    assert!(master.foreign_lock(KEY, "holder", LONG_TTL));
+    wait_until("the lock is replicated", || cluster.replica_of(master).lock_keys() == [KEY]);
+    let manager = new_manager(&proxied);
+    assert!(try_held_lock(&manager).await.is_contended());
+    (proxied, manager)
+}
+
+fn new_manager(proxied: &ProxiedCluster) -> LockManager {
+    manager_with_seed(&proxied.proxies[0])
+}
+
+fn manager_with_seed(seed: &Proxy) -> LockManager {
+    let builder = LockManager::single(Node::cluster([seed.url()]).unwrap());
+    builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL).build().unwrap()
+}
+
+async fn try_held_lock(manager: &LockManager) -> Error {
+    let result = with_timeout(manager.lock(KEY).try_acquire()).await;
+    result.expect_err("the lock has a second holder")
+}
+
+/// Kills the master of [`KEY`], and gives its address to `other`.
+fn replace_master(proxied: &ProxiedCluster, other: &Server) {
+    proxied.cluster.servers[1].kill();
+    proxied.proxies[1].set_upstream(other);
+    proxied.proxies[1].disconnect_all();
+}
+
+/// Promotes the replica of the killed master. Blocks the thread, so that no manager sends a query meanwhile.
+fn fail_over(cluster: &Cluster) {
+    let master = &cluster.servers[1];
+    let replica = cluster.replica_of(master);
+    replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    let id = node_id(replica);
+    for server in cluster.servers.iter().filter(|server| server.port() != master.port()) {
+        wait_until("the new master is listed", || {
+            let nodes: String = server.query(&["CLUSTER", "NODES"]);
+            nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
+        });
+    }
+}
+
+/// Makes `server` reply with `BUSY` until the script is killed.
+fn start_endless_script(server: &Server) -> thread::JoinHandle<()> {
+    server.command(&["CONFIG", "SET", "lua-time-limit", "1"]);
+    let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+    let script = thread::spawn(move || {
+        redis::cmd("EVAL").arg("while true do end").arg(0).exec(&mut connection).unwrap_err();
+    });
+    wait_until("the server is busy", || server.try_query::<Value>(&["PING"]).is_err());
+    script
+}
