@@ -1,8 +1,8 @@
 //! Finds the masters of a cluster that are missing from its reply to `INFO`.
 //!
 //! redis-rs sends `INFO` once to each master's address to which it is connected, and silently skips the others. So the
-//! addresses that replied are compared with those in `CLUSTER SLOTS`. Only their numbers decide whether a master is missing,
-//! because redis-rs can spell an address differently: it fills in a host that the cluster does not announce.
+//! addresses that replied are compared with those in `CLUSTER SLOTS`. A master is reported only if their numbers
+//! differ, because redis-rs can spell an address differently: it fills in a host that the cluster does not announce.
 //!
 //! No command is sent to a missing master or for its slots. If that master hangs, such a command makes locks fail on the
 //! healthy shards too.
@@ -27,6 +27,15 @@ pub(crate) enum MissingMasters {
     Unknown(String),
 }
 
+/// How [`check_prefix`] compares the masters with the servers that have replied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Comparison {
+    /// For a connection that may be outdated, so that a former master replies in place of a new one.
+    Addresses,
+    /// For a new connection. An address that redis-rs spells differently then causes no error.
+    Counts,
+}
+
 /// Queries one of the masters that have `replied`. Returns `None` if no master is missing, or if none has replied.
 pub(super) async fn fetch(
     connection: &ManagedConnection,
@@ -43,6 +52,7 @@ pub(super) async fn check_prefix(
     connection: &ManagedConnection,
     replied: &BTreeSet<&str>,
     prefix: &str,
+    comparison: Comparison,
 ) -> Result<(), Failure> {
     let mut slots = Err(Failure::NotConnected);
     for server in replied {
@@ -53,17 +63,15 @@ pub(super) async fn check_prefix(
         }
     }
     let (slots, masters) = slots?;
-    let description = match (compare(&masters, replied), master_of_prefix(&slots, prefix)) {
-        (None, _) => return Ok(()),
-        (_, Some(master)) if has_replied(&master, &masters, replied) => return Ok(()),
-        (_, Some(master)) => master,
-        (Some(MissingMasters::Addresses(addresses)), None) => addresses.join(", "),
-        (Some(_), None) => {
-            let missing = masters.iter().filter(|master| !has_replied(master, &masters, replied));
-            format!("some of {}", missing.map(String::as_str).collect::<Vec<_>>().join(", "))
-        }
-    };
-    Err(Failure::MissingMasters(description.into()))
+    let only_master = master_of_prefix(&slots, prefix);
+    let needed =
+        masters.iter().filter(|master| only_master.as_ref().is_none_or(|it| it == *master));
+    let missing: Vec<_> =
+        needed.map(String::as_str).filter(|it| !has_replied(it, &masters, replied)).collect();
+    if missing.is_empty() || comparison == Comparison::Counts && replied.len() >= masters.len() {
+        return Ok(());
+    }
+    Err(Failure::MissingMasters(missing.join(", ").into()))
 }
 
 /// Returns the reply of `server` to `CLUSTER SLOTS`, and the addresses of its masters.

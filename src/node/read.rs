@@ -12,7 +12,11 @@ use std::{
 
 use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 
-use super::{info::is_key_error, memory::Store, missing_masters};
+use super::{
+    info::is_key_error,
+    memory::Store,
+    missing_masters::{self, Comparison},
+};
 use crate::{
     connection::ManagedConnection,
     error::NodeError,
@@ -47,13 +51,13 @@ impl Search<'_> {
         &self,
         connection: &ManagedConnection,
     ) -> Result<BTreeSet<String>, NodeError> {
-        let mut result = self.scan_servers(connection).await;
+        let mut result = self.scan_servers(connection, Comparison::Addresses).await;
         // redis-rs finds a new or restarted master only through a key. Replacing the manager's connection would disturb its
         // locks, so the search is repeated on another.
         if matches!(result, Err(Failure::MissingMasters(_))) {
             let temporary = connection.new_to_same_node(self.settings);
             temporary.connect().await;
-            let repeated = self.scan_servers(&temporary).await;
+            let repeated = self.scan_servers(&temporary, Comparison::Counts).await;
             // Other failures do not name the master.
             if matches!(repeated, Ok(_) | Err(Failure::MissingMasters(_))) {
                 result = repeated;
@@ -69,10 +73,11 @@ impl Search<'_> {
     async fn scan_servers(
         &self,
         connection: &ManagedConnection,
+        comparison: Comparison,
     ) -> Result<BTreeSet<String>, Failure> {
         let pattern = self.full_pattern();
         let mut found_keys = BTreeSet::new();
-        for server in server_addresses(connection, self.prefix()).await? {
+        for server in server_addresses(connection, self.prefix(), comparison).await? {
             let mut cursor = 0;
             while found_keys.len() < self.limit {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
@@ -166,6 +171,7 @@ impl Search<'_> {
 async fn server_addresses(
     connection: &ManagedConnection,
     prefix: &str,
+    comparison: Comparison,
 ) -> Result<Vec<Option<String>>, Failure> {
     if !connection.is_cluster() {
         return Ok(vec![None]);
@@ -177,7 +183,7 @@ async fn server_addresses(
     let addresses: Vec<String> =
         infos.into_iter().map(|(address, _)| decode_reply(address)).collect::<Result<_, _>>()?;
     let replied = addresses.iter().map(String::as_str).collect();
-    missing_masters::check_prefix(connection, &replied, prefix).await?;
+    missing_masters::check_prefix(connection, &replied, prefix, comparison).await?;
     Ok(addresses.into_iter().map(Some).collect())
 }
 

@@ -2,7 +2,7 @@
 
 use redlatch::{LockManager, Node};
 
-use crate::cluster_fixture::{Cluster, node_id, wait_until};
+use crate::cluster_fixture::{Cluster, node_id, wait_until, wait_until_listed_as_master};
 use crate::support::{Server, eventually, secs, with_timeout};
 
 /// One key on each of three masters, in their order.
@@ -78,6 +78,26 @@ async fn list_finds_new_shard_on_connection_that_ends_with_call() {
     hold(&cluster.manager(), &["moves"]).await;
     assert_eq!(list(&manager).await.unwrap(), ["moves", "stays"]);
     with_timeout(guard.release()).await.unwrap();
+}
+
+/// The number of masters stays the same, and the old one still replies.
+#[tokio::test]
+async fn list_finds_shard_that_has_replaced_another() {
+    let cluster = Cluster::with_empty_master(1);
+    let [old_master, new_master] = [0, 1].map(|index| &cluster.servers[index]);
+    let manager = cluster.manager();
+    assert_eq!(list(&manager).await.unwrap(), Vec::<String>::new());
+    new_master.command(&["CLUSTER", "REPLICATE", &node_id(old_master)]);
+    new_master.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    wait_until_listed_as_master(new_master, cluster.servers.iter()).await;
+    wait_until("the old master has no slots", || {
+        old_master.try_query::<bool>(&["EXISTS", "k"]).is_err()
+    });
+    // It becomes a replica, which must not get the lock.
+    new_master.command(&["ACL", "SETUSER", "default", "-psync", "-sync"]);
+    new_master.command(&["CLIENT", "KILL", "TYPE", "replica"]);
+    hold(&cluster.manager(), &["k"]).await;
+    assert_eq!(list(&manager).await.unwrap(), ["k"]);
 }
 
 #[tokio::test]
