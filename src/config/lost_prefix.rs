@@ -3,7 +3,9 @@
 
 use std::fmt::{self, Display};
 
-use super::{unexpanded_variable, unknown_variables_with_values, vars::KEY_PREFIX};
+use super::{
+    redact_prefix, unexpanded::unexpanded_variable, unknown_variables_with_values, vars::KEY_PREFIX,
+};
 
 /// Why the key prefix in effect is probably not the intended one.
 #[derive(Clone, Debug)]
@@ -11,7 +13,7 @@ use super::{unexpanded_variable, unknown_variables_with_values, vars::KEY_PREFIX
 pub enum LostPrefix {
     /// No prefix is set, but there is an unknown variable with this name.
     Misspelt(String),
-    /// The prefix refers to the variable with this name.
+    /// The prefix refers to the variable with this name, as [`unexpanded_in_prefix`] returns it.
     Unexpanded(String),
     /// No prefix is set, but the nodes come from an enclosing `redlatch` that has one.
     NotInherited,
@@ -22,7 +24,7 @@ impl LostPrefix {
     #[must_use]
     pub fn from_env(prefix: Option<&str>) -> Option<Self> {
         if let Some(prefix) = prefix {
-            return unexpanded_variable(prefix).map(|name| Self::Unexpanded(name.to_owned()));
+            return unexpanded_in_prefix(prefix).map(|name| Self::Unexpanded(name.to_owned()));
         }
         let (name, _) = unknown_variables_with_values().find(|(name, value)| {
             name.to_ascii_uppercase().contains("PREFIX") && super::read(value).is_some()
@@ -50,6 +52,13 @@ impl LostPrefix {
     pub fn message(&self, setter: &str) -> String {
         format!("{self}: {}", self.advice(setter))
     }
+}
+
+/// The name of an unexpanded variable in `prefix`, for a message. It is `…` if the name may be part of a password.
+#[must_use]
+pub fn unexpanded_in_prefix(prefix: &str) -> Option<&str> {
+    let name = unexpanded_variable(prefix)?;
+    Some(if redact_prefix(prefix) == prefix { name } else { "…" })
 }
 
 impl Display for LostPrefix {

@@ -19,10 +19,9 @@ use std::{
 };
 
 pub use self::{
-    lost_prefix::LostPrefix,
+    lost_prefix::{LostPrefix, unexpanded_in_prefix},
     parse::{decode, read},
     redact::{redact, redact_prefix},
-    unexpanded::unexpanded_variable,
     url_list::{ListSource, urls},
 };
 use crate::error::{Error, Result};

@@ -5,7 +5,7 @@ use super::redact::next_setting;
 /// Returns the name of the first variable that `value` refers to as `${NAME}`, `$(NAME)`, `$NAME`, `%NAME%`,
 /// `{{ NAME }}` or in backticks.
 #[must_use]
-pub fn unexpanded_variable(value: &str) -> Option<&str> {
+pub(super) fn unexpanded_variable(value: &str) -> Option<&str> {
     // Ignore any other setting that was appended to the value by mistake, because a `$` there may be part of a
     // password.
     let value = &value[..next_setting(value).unwrap_or(value.len())];

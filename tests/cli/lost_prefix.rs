@@ -90,3 +90,16 @@ async fn nested_command_exits_64_only_if_it_inherits_nodes_without_their_prefix(
         }
     }
 }
+
+#[tokio::test]
+async fn message_about_unexpanded_variable_shows_no_part_of_password() {
+    let servers = [Server::start()];
+    let prefix = "redis://:a$hunter2@host";
+    let variable = [("REDLATCH_KEY_PREFIX", prefix)];
+    let option = format!("--key-prefix={prefix}");
+    for (variables, args) in [(&variable[..], &["ping"][..]), (&[], &[&option, "ping"])] {
+        let ended = run_with(&servers, variables, args).await;
+        ended.assert_stderr("has an unexpanded variable");
+        assert!(!ended.err.contains("hunter2"), "{ended:?}");
+    }
+}

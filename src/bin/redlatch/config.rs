@@ -9,7 +9,7 @@ use redlatch::{
     internals::{
         Certificates,
         config::{
-            ListSource, LostPrefix, NamedFile, SETTINGS, odd_prefix, redact, unexpanded_variable,
+            ListSource, LostPrefix, NamedFile, SETTINGS, odd_prefix, redact, unexpanded_in_prefix,
             unknown_variables, urls, vars,
         },
     },
@@ -61,7 +61,7 @@ impl Options {
             return self.key_prefix.as_deref().map_or(Ok(()), check_prefix_var);
         };
         check_name(KEY_PREFIX_OPTION, prefix)?;
-        if let Some(name) = unexpanded_variable(prefix) {
+        if let Some(name) = unexpanded_in_prefix(prefix) {
             let message = format!(
                 "{KEY_PREFIX_OPTION} has an unexpanded variable, {name}: hosts that expand it use different locks; stop all \
                  clients of the locks for the longest TTL or minimum hold, and write its value instead; a run-once job \
