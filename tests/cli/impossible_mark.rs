@@ -68,7 +68,7 @@ async fn long_mark_without_counter_counts_as_one_day_old() {
     let servers = [Server::start()];
     mark_each(&servers, "6d").await;
     servers[0].del("{k}:fence");
-    skip(&servers, &["--once", "12h"]).await.assert_code(78);
+    skip(&servers, &["--once", "1d"]).await.assert_code(78);
     skip(&servers, &["--once", "2d"]).await.assert_code(0).assert_stderr("longer than --once");
     // An unfenced lock of the library never had a counter.
     servers[0].command(&["SET", "k", "\u{1}\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", "KEEPTTL"]);

@@ -74,7 +74,7 @@ fn impossible_mark_message(run: &Run, status: &LockStatus, options: &Options) ->
             remove_mark_hint(&run.key, options),
         ));
     }
-    let is_old = status.is_done() && min_run_age(status, &marks)? > run.once?;
+    let is_old = status.is_done() && min_run_age(status, &marks)? >= run.once?;
     long_mark_message(run, status.expires_in(), options).filter(|_| is_old)
 }
 
