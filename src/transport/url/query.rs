@@ -178,7 +178,8 @@ impl SettingsBuilder {
         if matches!(self.scheme, Scheme::Standalone(_)) && database != database_in_path {
             return Err(UrlError::from(format!(
                 "redis-rs ignores the parameter `db`, so write the database in the path instead: /{database} keeps the locks \
-                 that redlatch took with this URL, and /0 shares those of a pool or a `redis::Client`"
+                 that redlatch took with this URL, and /0 shares those of a pool or a `redis::Client`, but stop all hosts \
+                 before you move locks there"
             )));
         }
         match self.other_databases.iter().find(|(_, other)| i64::from(*other) != database) {
