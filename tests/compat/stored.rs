@@ -1,9 +1,11 @@
-//! The current version can acquire, join, inspect, list and break locks in every format of earlier versions.
+//! Every stored form of format 1, as literal data: locks in it can be acquired, joined, inspected, listed and broken.
+
+use std::time::UNIX_EPOCH;
 
 use redlatch::{Error, LockStatus, Once, OwnerToken, Retry};
 
 use crate::process::run_on;
-use crate::support::{Fixture, Server, eventually, on_servers, secs, with_timeout};
+use crate::support::{Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
     old_lock_blocks_acquire_and_supports_inspect_list_and_break,
@@ -14,6 +16,9 @@ on_servers!(
     old_chosen_owner_lock_cannot_be_joined_until_held,
     semaphore_counts_old_permits,
     election_recognizes_old_leader,
+    stored_readers_block_writer_and_admit_reader,
+    stored_turn_of_writer_blocks_reader_but_that_of_reader_does_not,
+    stored_turn_delays_acquire_of_free_lock_only_briefly,
 );
 
 /// A lock as it is stored on a server.
@@ -38,7 +43,7 @@ const fn held(value: &'static str, fence: Option<&'static str>) -> Stored {
 /// Larger than any clock-based proposal, so a higher token can only come from the stored counter.
 const TOKEN: u64 = 4_000_000_000_000_000;
 
-const STORED: [Stored; 9] = [
+const STORED: [Stored; 10] = [
     held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000")),
     Stored {
         holder: Some("db1-4711"),
@@ -53,12 +58,14 @@ const STORED: [Stored; 9] = [
         holder: Some("db1-4711"),
         ..held("\u{1}\u{1}db1-4711/\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000"))
     },
+    // A waiter may have the turn.
+    held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("04000000000000000")),
     // A chosen owner's lock: while it is being acquired, and once it is held.
     held("worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7d")),
     held("worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7dh")),
     // An unfenced lock, which is also the format of other Redlock clients.
     held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", None),
-    // Written by 958c975: a lock of its CLI, and a kept key.
+    // Only read: `<host>-<pid>-<random>` of the command, and the kept key `<owner token>:released`.
     held("db1-4711-0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000")),
     held("0f3c9a1e5b7d42688c1f2e3d4a5b6c7d:released", Some("4000000000000000")),
 ];
@@ -148,9 +155,9 @@ async fn run_once_respects_old_done_and_held_keys(fixture: Fixture) {
 }
 
 /// Values that the fencing counter can have after its lock has ended.
-const LEFTOVER_COUNTERS: [&str; 8] = [
+const LEFTOVER_COUNTERS: [&str; 11] = [
     "4000000000000000",
-    // On a cluster, by b898d96 and by 958c975.
+    // After a release on a cluster. The first form is only read.
     "4000000000000000 x",
     "4000000000000000 ",
     // By a chosen owner whose lock has expired, or was released.
@@ -159,6 +166,10 @@ const LEFTOVER_COUNTERS: [&str; 8] = [
     "4000000000000000 9c1f2e3d4a5b6c7dx",
     "4000000000000000 1h",
     "4000000000000000 1x",
+    // With the leading zero of a turn that has expired.
+    "04000000000000000",
+    "04000000000000000 ",
+    "04000000000000000 9c1f2e3d4a5b6c7dx",
 ];
 
 async fn fencing_tokens_continue_from_old_counter(fixture: Fixture) {
@@ -218,4 +229,62 @@ async fn election_recognizes_old_leader(fixture: Fixture) {
     run_on(fixture.servers(), &["break", "--yes", "k"]).await.assert_code(0);
     let next = with_timeout(election.campaign()).await.unwrap();
     assert!(next.fencing_token().get() > TOKEN);
+}
+
+/// Two readers with the fencing token [`TOKEN`]. With a TTL of 600 s, their leases end in 300 s and in 600 s.
+const READERS: &str = "readers \u{1}3999999999999999\n\
+                       db1-4711/\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d\t300000\n\
+                       7d6c5b4a3d2e41c8886246d7b5e1a9c3\t600000";
+const TURN_KEY: &str = "{k}:{next}:fence";
+
+/// Stores the turn of `k` on every server, with the counter's leading zero.
+fn put_turn(fixture: &Fixture, turn: &str) {
+    for server in fixture.servers() {
+        server.command(&["SET", TURN_KEY, turn, "PX", "600000"]);
+        put_fence(server, "k", Some("04000000000000000"));
+    }
+}
+
+async fn stored_readers_block_writer_and_admit_reader(fixture: Fixture) {
+    put(&fixture, "k", READERS, Some("4000000000000000"));
+    let manager = fixture.manager();
+    assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
+    let reader = with_timeout(manager.lock("k").shared().acquire()).await.unwrap();
+    assert_eq!(reader.fencing_token().get(), TOKEN);
+    fixture.wait_for_all_votes(&manager, &reader).await;
+    reader.release().await.unwrap();
+
+    let status = manager.inspect("k").await.unwrap();
+    let lease_of = |holder| {
+        let reader = status.readers().iter().find(|reader| reader.holder() == holder);
+        reader.and_then(LockStatus::expires_in).unwrap()
+    };
+    assert_eq!(status.readers().len(), 2);
+    assert!((secs(200)..secs(301)).contains(&lease_of(Some("db1-4711"))));
+    assert!((secs(500)..secs(601)).contains(&lease_of(None)));
+    assert_eq!(manager.list("*", 10).await.unwrap().into_keys().collect::<Vec<_>>(), ["k"]);
+    run_on(fixture.servers(), &["break", "--yes", "k"]).await.assert_code(0);
+    assert!(with_timeout(manager.lock("k").acquire()).await.unwrap().fencing_token().get() > TOKEN);
+}
+
+async fn stored_turn_of_writer_blocks_reader_but_that_of_reader_does_not(fixture: Fixture) {
+    put(&fixture, "k", READERS, None);
+    let read = || fixture.manager().lock("k").shared();
+    put_turn(&fixture, "1000000000000000w");
+    let since = inspect_key(&fixture).await.writer_waiting_since();
+    assert_eq!(since, Some(UNIX_EPOCH + secs(1_000_000_000)));
+    assert!(
+        with_timeout(read().wait_timeout(millis(300)).acquire()).await.unwrap_err().is_timeout()
+    );
+    put_turn(&fixture, "1000000000000000r");
+    let _reader = with_timeout(read().acquire()).await.unwrap();
+}
+
+async fn stored_turn_delays_acquire_of_free_lock_only_briefly(fixture: Fixture) {
+    put_turn(&fixture, "1000000000000000w");
+    let guard = with_timeout(fixture.manager().lock("k").acquire()).await.unwrap();
+    assert!(guard.fencing_token().get() > TOKEN);
+    // The turn was not ignored: a refusal has cut its expiry, and the grant came after its end.
+    let has_ended = |server: &Server| server.get(TURN_KEY).as_deref() != Some("1000000000000000w");
+    assert!(fixture.servers().iter().any(has_ended));
 }
