@@ -28,6 +28,7 @@ mod break_hint;
 mod break_lock;
 #[cfg(target_os = "linux")]
 mod cleanup;
+mod command_lines;
 mod contention;
 mod conventions;
 mod cron;

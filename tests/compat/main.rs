@@ -22,7 +22,6 @@ mod process;
 #[path = "../support/mod.rs"]
 mod support;
 
-mod command;
 mod scripts;
 mod settings;
 mod stored;

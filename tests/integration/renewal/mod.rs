@@ -2,6 +2,7 @@
 
 mod auto_renew;
 mod batching;
+mod capped_interval;
 #[cfg(feature = "test-util")]
 mod healing;
 mod loss;

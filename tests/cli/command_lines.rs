@@ -1,4 +1,4 @@
-//! Shell command lines that were written for the CLI of b898d96. Together they cover all its options and variables.
+//! Shell command lines with the spellings of options and variables, and their exit codes and output.
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ use crate::support::{Server, eventually, with_timeout};
 type Line = (&'static str, i32, &'static str);
 
 #[tokio::test]
-async fn run_and_lead_options_are_compatible() {
-    assert_compatible(&[
+async fn run_and_lead_accept_their_options() {
+    assert_results(&[
         ("redlatch run k ./say ran", 0, "ran\n"),
         ("redlatch run k -- ./say --json -q", 0, "--json -q\n"),
         ("redlatch run k sh -c 'exit 7'", 7, ""),
@@ -59,8 +59,8 @@ async fn run_and_lead_options_are_compatible() {
 }
 
 #[tokio::test]
-async fn inspection_break_and_help_commands_are_compatible() {
-    assert_compatible(&[
+async fn inspection_break_and_help_commands_accept_their_options() {
+    assert_results(&[
         ("redlatch inspect held", 0, "held is held by "),
         ("redlatch inspect free", 1, "free is free"),
         ("redlatch inspect --json held", 0, "{\"key\":\"held\",\"held\":true,\"held_by\":"),
@@ -91,8 +91,8 @@ async fn inspection_break_and_help_commands_are_compatible() {
 }
 
 #[tokio::test]
-async fn connection_options_are_compatible() {
-    assert_compatible(&[
+async fn connection_options_and_variables_are_accepted() {
+    assert_results(&[
         ("redlatch ping", 0, "127.0.0.1:"),
         ("redlatch ping --json", 0, "{\"node\":\"127.0.0.1:"),
         ("redlatch ping --quiet", 0, ""),
@@ -135,7 +135,7 @@ async fn connection_options_are_compatible() {
 }
 
 /// Runs each line in a shell and checks its result, while another process holds the lock `held`.
-async fn assert_compatible(lines: &[Line]) {
+async fn assert_results(lines: &[Line]) {
     let (servers, home) = ([Server::start(), Server::start()], tempfile::tempdir().unwrap());
     servers[1].kill();
     std::os::unix::fs::symlink("/bin/echo", home.path().join("say")).unwrap();
