@@ -149,22 +149,3 @@ chapters! {
 chapters! {
     testing "testing.md"
 }
-
-/// Keeps the paths of removed chapters, each with a link to the chapter that has its contents.
-macro_rules! removed_chapters {
-    ($($name:ident $replacement:literal)+) => {$(
-        #[doc = concat!("See [`", $replacement, "`](crate::guide::", $replacement, ").")]
-        #[doc(hidden)]
-        #[deprecated(note = "see the chapters of `guide`")]
-        pub mod $name {}
-    )+};
-}
-
-removed_chapters! {
-    choosing "configuration"
-    edge_cases "using"
-    errors "using"
-    faq "using"
-    how_it_works "architecture"
-    when_not "promises"
-}

@@ -128,15 +128,6 @@ pub use crate::{
         validity::ClockDrift,
     },
 };
-// Earlier releases exported the internals under these paths, so they are kept for compatibility.
-#[cfg(feature = "tls-rustls")]
-#[doc(hidden)]
-pub use crate::internals::Certificates;
-#[doc(hidden)]
-pub use crate::internals::config as outside;
-#[cfg(feature = "model")]
-#[doc(hidden)]
-pub use crate::internals::{model, readers};
 
 /// Runs the examples in the README as doctests.
 #[cfg(doctest)]

@@ -27,7 +27,6 @@ use crate::{
         key::Key,
         readers::ReaderList,
         stamp::Stamp,
-        ticket::LockTicket,
         token::{FencingToken, Mark, OwnerToken},
         validity::majority_size,
     },
@@ -255,17 +254,6 @@ impl LockStatus {
                 let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(value));
                 !value.is_own_format() && !votes.any(NodeVote::has_live_attempt)
             })
-    }
-
-    /// Builds a ticket with which the lock, or its kept or done mark, can be taken over. The ticket matches the
-    /// observed value of the key, whichever client wrote it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn ticket(&self, key: impl Into<String>, ttl: Duration) -> Option<LockTicket> {
-        let Holder { value, fencing_token, .. } = self.holder.as_ref()?;
-        // A lock of another library has no fencing token. Use the key's fencing counter, or 0 if there is no counter.
-        let token = fencing_token.unwrap_or(FencingToken::new(0));
-        Some(LockTicket::new(key, value.clone(), token, ttl))
     }
 
     /// Returns how many processes wait for the lock or watch it, if that is known. Only a status from

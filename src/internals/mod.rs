@@ -16,18 +16,12 @@ use crate::{
     inspect::{self, remove},
 };
 
-// Earlier versions exported the parsers under this name.
-#[cfg(feature = "model")]
-pub use self::parsers as readers;
 pub use crate::inspect::evidence::{KEPT_SUFFIX, host_and_pid};
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
 
 /// The tracing target of the events about nodes.
 pub const NODE_TARGET: &str = crate::targets::NODE;
-
-/// The field `part` of the warning about a URL that has a user but no password. Kept for compatibility.
-pub const USER_WITHOUT_PASSWORD: &str = crate::transport::url::USER_WITHOUT_PASSWORD;
 
 /// The outage patience of a request that has no wait timeout, unless the manager sets one.
 pub const DEFAULT_OUTAGE_TIMEOUT: Duration = crate::acquire::policy::DEFAULT_OUTAGE_TIMEOUT;

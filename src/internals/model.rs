@@ -12,13 +12,10 @@
     reason = "the model must match on every variant and field"
 )]
 
-mod deprecated;
-
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-pub use self::deprecated::*;
 use crate::{
     claim::{
         Claim, ClaimState,

@@ -80,7 +80,7 @@ impl LockTicket {
     }
 }
 
-/// Deserializes `attempt`, which older tickets lack. In formats without field names, a missing field shows up as an
+/// Deserializes `attempt`, which a ticket with four fields lacks. In formats without field names, a missing field shows up as an
 /// error (end of input or invalid data), which is mapped to `None`.
 #[cfg(feature = "serde")]
 fn attempt_if_any<'de, D: serde::Deserializer<'de>>(

@@ -226,7 +226,9 @@ async fn multiline_setting_does_not_leak_following_line() {
     let servers = [Server::start()];
     for value in ["true\nPASSWORD=hunter2", "\"true\rA=hunter2 \"", "unix:///none\nA=hunter2"] {
         // The shell itself reports a password command that it cannot run.
-        for name in redlatch::outside::SETTINGS.iter().filter(|name| !name.ends_with("COMMAND")) {
+        for name in
+            redlatch::internals::config::SETTINGS.iter().filter(|name| !name.ends_with("COMMAND"))
+        {
             let option = name.replace("REDLATCH_", "--").replace('_', "-").to_lowercase();
             for args in [&["doctor"][..], &["--help"], &[&option, value, "--json", "doctor"]] {
                 let mut command = bare_command(args);

@@ -1,5 +1,4 @@
-//! Backward compatibility with the programs, settings and stored data of earlier versions. The programs are in
-//! `programs.md`.
+//! Stored data stays readable: its forms as literal data, and the released scripts beside the current ones.
 
 #![allow(
     clippy::unwrap_used,
@@ -23,6 +22,5 @@ mod process;
 mod support;
 
 mod scripts;
-mod settings;
 mod stored;
 mod tickets;

@@ -1,4 +1,4 @@
-//! Ticket compatibility with earlier versions, in JSON (named fields) and postcard (positional fields).
+//! Tickets with four and with five fields, in JSON (named fields) and postcard (positional fields).
 
 use redlatch::{LockTicket, OwnerToken};
 
@@ -15,7 +15,7 @@ struct TicketCase {
     postcard: [&'static str; 2],
 }
 
-/// A random owner and a chosen owner. In each pair of tickets, 958c975 wrote the first and b898d96 the second.
+/// A random owner and a chosen owner. In each pair of tickets, the first has four fields and the second five.
 const CASES: [TicketCase; 2] = [
     TicketCase {
         owner: "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d",
@@ -81,9 +81,9 @@ async fn adopt_rejects_old_ticket_of_missing_lock(fixture: Fixture) {
     }
 }
 
-/// Older processes must be able to read a current ticket, so their fields come first and in the same order.
+/// A process that knows only four fields must be able to read a ticket, so these come first and in the same order.
 #[tokio::test]
-async fn ticket_format_is_readable_by_earlier_versions() {
+async fn ticket_is_readable_as_one_with_four_fields() {
     let owner = OwnerToken::new("worker-7").unwrap();
     let guard = Fixture::in_memory(1).manager().lock("k").owner(owner).ttl(secs(50)).await.unwrap();
     let token = guard.fencing_token().get();

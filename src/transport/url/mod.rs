@@ -116,7 +116,7 @@ fn warn_about_part(node: &str, part: &str) {
     logging::warn!(target: targets::NODE, %node, %part, "a part of the URL has no effect");
 }
 
-pub(crate) const USER_WITHOUT_PASSWORD: &str =
+const USER_WITHOUT_PASSWORD: &str =
     "username without a password (for a password alone, write `redis://:PASSWORD@host`)";
 
 /// Descriptions of the parts of a URL that have no effect. They contain no secrets.

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn label_of_legacy_token_shows_host_and_pid() {
+    fn label_of_token_with_host_and_pid_shows_both() {
         let secret = OwnerToken::random();
         let label = |text: &str| {
             let token = OwnerToken::new(text.replace('*', secret.as_str())).unwrap();
