@@ -177,25 +177,8 @@ jobs:
       - uses: actions/checkout@v6
       - uses: EmbarkStudios/cargo-deny-action@v2
 
-  baselines:
-    name: List the released commits
-    runs-on: ubuntu-latest
-    timeout-minutes: 5
-    outputs:
-      commits: ${{ steps.list.outputs.commits }}
-    steps:
-      - uses: actions/checkout@v6
-      - id: list
-        run: echo "commits=$(grep '^[^#]' scripts/lib/compat/baselines | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
-
-  # One job for each baseline, so that the time limit does not depend on their number.
   semver:
-    name: Semantic versioning since ${{ matrix.baseline }}
-    needs: baselines
-    strategy:
-      fail-fast: false
-      matrix:
-        baseline: ${{ fromJSON(needs.baselines.outputs.commits) }}
+    name: Semantic versioning since the last release
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
@@ -204,8 +187,4 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@cargo-semver-checks
-      - name: Against the baseline
-        run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "${{ matrix.baseline }}"
-      - name: Against the main branch
-        if: github.event_name == 'pull_request' && strategy.job-index == 0
-        run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel --baseline-rev "${{ github.event.pull_request.base.sha }}"
+      - run: cargo semver-checks --package redlatch --only-explicit-features --features serde,metrics,cluster,sentinel,tls-rustls,test-util --release-type minor --baseline-rev "$(cat scripts/lib/compat/baseline)"

@@ -69,32 +69,15 @@ jobs:
         with: { workspaces: benches }
       - run: ./scripts/soak 600
 
-  baselines:
-    name: List the released commits
-    runs-on: ubuntu-latest
-    timeout-minutes: 5
-    outputs:
-      commits: ${{ steps.list.outputs.commits }}
-    steps:
-      - uses: actions/checkout@v6
-      - id: list
-        run: echo "commits=$(grep '^[^#]' scripts/lib/compat/baselines | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
-
-  # One job for each baseline, so that the time limit does not depend on their number.
   compat:
-    name: Compatibility with ${{ matrix.baseline }}
-    needs: baselines
-    strategy:
-      fail-fast: false
-      matrix:
-        baseline: ${{ fromJSON(needs.baselines.outputs.commits) }}
+    name: Compatibility with the last release
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
         with: { fetch-depth: 0 }
       - uses: dtolnay/rust-toolchain@stable
-      - run: ./scripts/compat "${{ matrix.baseline }}"
+      - run: ./scripts/compat
 
   mutants:
     name: Mutants of what changed

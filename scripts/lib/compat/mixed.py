@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
 """Lets processes of two versions of redlatch use the same servers at the same time, as in a rolling upgrade.
 
-mixed.py BASE_DIR HEAD_DIR [--marks] [--times N] [--only WORD]
+mixed.py BASE_DIR HEAD_DIR [--times N] [--only WORD]
 
 Each directory holds `peer` (peer.rs built against that version) and `redlatch` (its command). Each scene is played by the
 pairs base-base, base-head, head-base and head-head. What differs from base-base is what users of the base would notice: in
 the end it is one line `BREAK` for each cause. A difference is printed as `replayed`, and counts only if the replay differs too.
 A fencing token that does not increase and a process that crashes are always breaks, whether in one play or in all.
-
-`--marks`: the base is b898d96 or later, and has done marks and elections.
 """
 import argparse, os, re, statistics, sys, tempfile
 from collections.abc import Callable, Iterable
@@ -160,15 +158,11 @@ def contend(site, nodes, kind, times):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("base"), parser.add_argument("head")
-    parser.add_argument("--marks", action="store_true"), parser.add_argument("--times", type=int, default=300)
+    parser.add_argument("--times", type=int, default=300)
     parser.add_argument("--only", default="")
     options = parser.parse_args()
     peers.BIN |= {"base": options.base, "head": options.head}
     wanted = lambda names: [name for name in names if options.only in name]
-    if not options.marks:
-        for name in scenes.LATER:
-            del scenes.ALL[name]
-        del commands.ALL["once"]
     url = lambda port: f"redis://127.0.0.1:{port}"
     single = server()
     sites = {"single": url(single), "quorum": ",".join(url(server()) for _ in range(3)), "cluster": f"cluster:{url(cluster())}"}

@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
 """Compiles what was written against one version of redlatch against another: outside.py BASE HEAD WORK
 
-BASE and HEAD are checkouts. WORK becomes a crate of its own that depends on HEAD and has BASE's examples, its tests of the
-public interface, its README and guide, and the examples of its documentation comments. Each error is a line `BREAK`; what
-it hides is found once it is mended.
+BASE and HEAD are checkouts. WORK becomes a crate of its own that depends on HEAD and has BASE's examples, its README and
+manual, and the examples of its documentation comments. BASE's tests are left out, because they use hidden items. Each error is
+a line `BREAK`, and may hide further ones.
 """
 import json, os, re, shutil, subprocess, sys, tomllib
 from pathlib import Path
 
-SUITES = ("integration", "kinds", "topology", "cli")
 # tls-native-tls needs the system's OpenSSL to build, and model is not covered by the promise of compatibility.
 LEFT_OUT = {"default", "model", "tls-native-tls"}
 BREAKS = set()
@@ -29,9 +28,8 @@ def toml(value):
 def make(base, head, work):
     """Writes the crate; returns the features that it can be built with."""
     shutil.rmtree(work, ignore_errors=True)
-    # Some tests read the sources; they are no part of the crate.
-    shutil.copytree(base / "src", work / "src", ignore=shutil.ignore_patterns("lib.rs", "bin"))
-    for part in ("examples", "tests", "docs"):
+    (work / "src").mkdir(parents=True)
+    for part in ("examples", "docs"):
         shutil.copytree(base / part, work / part)
     for file in ("README.md", "rustfmt.toml"):
         shutil.copy(base / file, work)
@@ -45,18 +43,15 @@ def make(base, head, work):
     uses = old.get("dev-dependencies", {})
     for member in members.values():
         uses = member.get("dev-dependencies", {}) | uses
-    # Tests may use what the library itself does, also what it has for a feature only.
+    # Examples may use what the library itself does, also what it has for a feature only.
     for place in [old, *old.get("target", {}).values()]:
         for name, value in place.get("dependencies", {}).items():
             plain = {part: word for part, word in value.items() if part != "optional"} if isinstance(value, dict) else value
             uses.setdefault(name, plain)
     lines = ['[package]', 'name = "outside"', 'version = "0.1.0"', f'edition = "{old["package"]["edition"]}"', 'publish = false',
-             'autotests = false', '[workspace]', '[features]', *(f'{name} = ["redlatch/{name}"]' for name in names),
+             '[workspace]', '[features]', *(f'{name} = ["redlatch/{name}"]' for name in names),
              '[dependencies]', f"redlatch = {{ path = {json.dumps(str(head.resolve()))} }}",
              *(f"{name} = {toml(value)}" for name, value in uses.items())]
-    for name in SUITES:
-        if (work / "tests" / name / "main.rs").exists():
-            lines += ["[[test]]", f'name = "{name}"', f'path = "tests/{name}/main.rs"']
     for folder, member in members.items():
         for example in member.get("example", []):
             lines += ["[[example]]", f'name = "{example["name"]}"', f'path = "{folder}/{example["path"]}"']
@@ -85,14 +80,12 @@ def comments(source, target):
 
 
 def cargo(work, *args):
-    # Tests of the command find it in this variable, which cargo sets for tests of its own package only.
-    env = os.environ | {"CARGO_BIN_EXE_redlatch": "redlatch"}
     runner = os.environ.get("COMPAT_RUN", "").split()
-    return subprocess.run([*runner, "cargo", *args], cwd=work, env=env, capture_output=True, text=True)
+    return subprocess.run([*runner, "cargo", *args], cwd=work, capture_output=True, text=True)
 
 
 def programs(work, features):
-    done = cargo(work, "check", "--examples", "--tests", "--keep-going", "--features", features, "--message-format=json")
+    done = cargo(work, "check", "--examples", "--keep-going", "--features", features, "--message-format=json")
     for line in done.stdout.splitlines():
         message = json.loads(line).get("message") if line.startswith("{") else None
         if message and message["level"] == "error" and message["spans"]:

@@ -1,7 +1,6 @@
 //! A process that locks as it is told: one command a line on the standard input, one answer a line on the standard output.
 //!
-//! It is compiled against two versions of redlatch, so it may only use what the older of them has. What only b898d96 and
-//! later ones have stands behind the feature `marks`.
+//! It is compiled against two versions of redlatch, so it may only use what the older of them has.
 use std::{
     collections::HashMap,
     env,
@@ -11,8 +10,6 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-#[cfg(not(feature = "marks"))]
-use redlatch::deadpool_redis;
 use redlatch::{
     Error, FencingToken, LockGuard, LockManager, LockRequest, LockSet, LockTicket, Node, OwnerToken,
 };
@@ -57,15 +54,8 @@ fn manager(nodes: &str) -> LockManager {
     builder.ttl(Duration::from_secs(10)).build().expect("a manager")
 }
 
-#[cfg(feature = "marks")]
 fn cluster(url: &str) -> Node {
     Node::cluster([url]).expect("a cluster")
-}
-
-/// It hears no releases.
-#[cfg(not(feature = "marks"))]
-fn cluster(url: &str) -> deadpool_redis::cluster::Pool {
-    deadpool_redis::cluster::Config::from_urls([url.to_owned()]).create_pool(None).expect("a pool")
 }
 
 struct Peer {
@@ -168,14 +158,12 @@ impl Peer {
             }
             "contend" => self.contend(fields).await,
             "accepts" => Ok(accepts().await),
-            #[cfg(feature = "marks")]
             "once" => {
                 let keep = time(fields, "keep");
                 let work = async |_: &LockGuard| Ok::<_, Error>(());
                 let once = self.request(fields)?.run_once(keep, work).await?;
                 Ok(format!("{once:?}"))
             }
-            #[cfg(feature = "marks")]
             "campaign" => {
                 let election = self.manager.election(key).ttl(time(fields, "ttl"));
                 let guard =
@@ -187,7 +175,6 @@ impl Peer {
                 self.guards.insert(id, guard);
                 Ok(token.to_string())
             }
-            #[cfg(feature = "marks")]
             "permit" => {
                 let permits = text("permits").parse().expect("a number");
                 let request = self.manager.semaphore(key, permits).ttl(time(fields, "ttl"));
@@ -213,9 +200,7 @@ impl Peer {
                 "min_hold" => request.min_hold(time(fields, "min_hold")),
                 "owner" => request.owner(OwnerToken::new(value)?),
                 "renew" => request.auto_renew(),
-                #[cfg(feature = "marks")]
                 "holder" => request.holder(value),
-                #[cfg(feature = "marks")]
                 "unfenced" => request.unfenced(),
                 _ => request,
             };

@@ -189,9 +189,6 @@ ALL = {
     "sets-exclude": sets,
     "late-commands-do-no-harm": not_the_owner,
     "release-is-heard": notice,
-}
-# What only b898d96 and later ones have.
-LATER = {
     "done-mark": once,
     "election": elected,
     "permits": permits,
@@ -200,4 +197,3 @@ LATER = {
     "ticket-of-named-holder": lambda a, b, k: ticket(a, b, k, "json", holder="pod-7"),
     "unfenced-is-refused": lambda a, b, k: refused(a, b, k, unfenced=1),
 }
-ALL |= LATER

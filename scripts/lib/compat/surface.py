@@ -5,7 +5,6 @@ Options, variables, subcommands and defaults by their help; exit codes, streams 
 server of their own. One line `BREAK` for what the base did and the head does not; `text` for words that people read.
 """
 import json, os, re, subprocess, sys, time
-from collections.abc import Iterator
 from servers import ROOT, bound, port_of, server, spawn
 
 BREAKS = []
@@ -138,11 +137,6 @@ def trials(url, socket, down):
     yield "run-dashes-in-command", False, ["run", "%K", "--", "echo", "--json", "--", "-q"], {}
     yield "run-loses-its-lock-json", False, ["run", "--json", "--ttl", "1200ms", "%K",
                                             *sh(f"redlatch --nodes {url} break %K --yes >/dev/null; sleep 20")], {}
-
-
-def later_trials():
-    """What baselines from b898d96 on have besides."""
-    sh = lambda code: ["--", "sh", "-c", code]
     yield "list-json", True, ["list", "%K*", "--json"], {}
     yield "list", True, ["list", "%K*"], {}
     yield "leader-json", False, ["leader", "%K", "--json"], {}
@@ -155,10 +149,6 @@ def later_trials():
     yield "run-without-dashes", False, ["run", "%K", "echo", "-n", "x"], {}
     yield "run-pass-nodes", False, ["run", "--pass-nodes", "%K", *sh("redlatch run %K-inner echo inner")], {}
     yield "completions", False, ["completions", "bash"], {}
-
-
-def trials_since_31f0091() -> Iterator[tuple[str, bool, list[str], dict[str, str]]]:
-    """Trials of the options that b898d96 lacks."""
     yield "run-max-hold-json", False, ["run", "--json", "--max-hold", "300ms", "%K", "--", "sleep", "20"], {}
     yield "run-holder", False, ["run", "--holder", "pod-7", "%K", "--", "sh", "-c", "redlatch inspect %K --json | grep -q pod-7"], {}
     yield "run-hide-nodes", False, ["run", "--hide-nodes", "%K", "--", "sh", "-c", 'test -z "$REDLATCH_NODES"'], {}
@@ -205,10 +195,7 @@ def main(base, head):
     silent = [bound(), bound()]
     down = [f"redis://127.0.0.1:{port_of(held)}" for held in silent]
     count = 0
-    more = later_trials() if "subcommand lead" in old else []
-    if "run --hide-nodes" in old:
-        more = [*more, *trials_since_31f0091()]
-    for name, is_held, args, env in [*trials(url, socket, down), *more]:
+    for name, is_held, args, env in trials(url, socket, down):
         results = []
         for side, binary in (("a", base), ("b", head)):
             # One for each, so that neither finds what the other has left.
