@@ -4,23 +4,20 @@
 mod lost_prefix;
 pub(crate) mod parse;
 pub(crate) mod redact;
+#[cfg(feature = "tls-rustls")]
+mod text_file;
 pub mod time;
 pub(crate) mod unexpanded;
 mod url_list;
 pub mod vars;
 
-use std::{
-    env,
-    ffi::OsString,
-    fs::File,
-    io::{self, Read},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{env, ffi::OsString, path::PathBuf, time::Duration};
 
+#[cfg(feature = "tls-rustls")]
+pub use self::text_file::decode;
 pub use self::{
     lost_prefix::{LostPrefix, unexpanded_in_prefix},
-    parse::{decode, read},
+    parse::read,
     redact::{redact, redact_prefix},
     url_list::{ListSource, urls},
 };
@@ -50,8 +47,6 @@ const OTHER_VARIABLES: &[&str] = &[
     "REDLATCH_UPDATE",
 ];
 const TEST_PREFIX: &str = "REDLATCH_TEST_";
-
-const MAX_FILE_BYTES: u64 = 1_000_000;
 
 /// Reads a variable and normalizes its value with [`read`]. Returns `None` if the variable is unset or empty.
 ///
@@ -136,6 +131,7 @@ fn is_unknown_variable(name: &str) -> bool {
 
 /// A file path, with the name of the option or variable that supplied it, for error messages.
 #[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "tls-rustls"), expect(dead_code, reason = "no file is read without TLS"))]
 pub struct NamedFile {
     pub(crate) setting: &'static str,
     pub(crate) path: PathBuf,
@@ -152,55 +148,6 @@ impl NamedFile {
     #[must_use]
     pub fn of_variable(name: &'static str) -> Option<Self> {
         path_variable(name).map(|path| Self { setting: name, path })
-    }
-
-    /// Reads the file as text, up to a limit of 1 MB.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Config`] if the file cannot be read or decoded, or is too large.
-    pub fn read(&self) -> Result<String> {
-        decode(self.read_within_limit()?).map_err(|problem| self.read_error(&problem))
-    }
-
-    /// Reads a PEM file. Decoding is lossy, because comments between the PEM blocks may be in any encoding.
-    #[cfg(feature = "tls-rustls")]
-    pub(crate) fn read_pem(&self) -> Result<String> {
-        let bytes = self.read_within_limit()?;
-        if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-            return decode(bytes).map_err(|problem| self.read_error(&problem));
-        }
-        if bytes.contains(&0) {
-            return Err(self.read_error(
-                "it is binary or UTF-16, and not PEM; convert DER with `openssl x509 -inform der`, or a key with \
-                 `openssl pkey -inform der`",
-            ));
-        }
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    }
-
-    /// Reads the file, and fails if it is larger than `MAX_FILE_BYTES`.
-    fn read_within_limit(&self) -> Result<Vec<u8>> {
-        let bytes = self.read_bytes().map_err(|error| self.read_error(&error.to_string()))?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(self.read_error("it is larger than 1 MB"));
-        }
-        Ok(bytes)
-    }
-
-    fn read_bytes(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        // Read one byte past the limit to detect an oversized file. Pipes and devices have no size in their metadata.
-        File::open(&self.path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    }
-
-    fn read_error(&self, problem: &str) -> Error {
-        let Self { setting, path } = self;
-        Error::config(format!(
-            "{setting}: cannot read {}: {problem}",
-            redact(&path.to_string_lossy())
-        ))
     }
 }
 
@@ -231,17 +178,6 @@ mod tests {
         ];
         for name in [SETTINGS, OTHER_VARIABLES, &others].concat() {
             assert!(!is_unknown_variable(name), "{name}");
-        }
-    }
-
-    #[test]
-    fn file_read_error_names_setting_and_path() {
-        for (path, expected) in [("/dev/zero", "1 MB"), ("/there/is/none", "")] {
-            let message = NamedFile::new("--file", path.into()).read().unwrap_err().to_string();
-            assert!(
-                ["--file", path, expected].iter().all(|expected| message.contains(expected)),
-                "{message}"
-            );
         }
     }
 }

@@ -149,8 +149,8 @@ async fn nodes_file_error_names_file_and_line() {
     for (text, expected) in [
         (&b"# ours\n\nredis://ann:hunter2@a\nredis://ann:hunter2@b/x\n"[..], "line 4"),
         (b"redis://a\n\"redis://:hunter2@b\"\n", "quotes"),
-        (b"# gr\xfcn\nredis://a\n", "line 1 is not UTF-8"),
-        (b"r\0e\0d\0i\0s\0:\0/\0/\0a\0", "UTF-16"),
+        (b"# gr\xfcn\nredis://a\n", "save it as UTF-8"),
+        (b"r\0e\0d\0i\0s\0:\0/\0/\0a\0", "save it as UTF-8"),
         (b"# nothing yet\n", "no URL"),
         (long.as_bytes(), "1 MB"),
     ] {

@@ -191,8 +191,7 @@ async fn run_password_command(command: &str, time_limit: Duration) -> Result<Str
 
 /// Returns the command's output without surrounding white space and one pair of quotes, or a description of the failure.
 fn parse_password(printed: Vec<u8>) -> Result<String, String> {
-    let text =
-        internals::config::decode(printed).map_err(|_| "printed something that is not UTF-8")?;
+    let text = internals::config::decode(&printed).ok_or("printed something that is not UTF-8")?;
     // `read` does no I/O: it only trims and unquotes.
     internals::config::read(&text).map(str::to_owned).ok_or_else(|| "printed nothing".to_owned())
 }
