@@ -103,7 +103,7 @@ async fn break_of_semaphore_names_its_permits() {
     run_on(&servers, &["break", "-y", "api"])
         .await
         .assert_code(1)
-        .assert_stdout("permits taken: api#0, api#2; to break one, repeat this command with the permit's key, such as api#0");
+        .assert_stdout("permits taken: api#0, api#2; to break one, repeat this command with the permit's key, such as 'api#0'");
     assert!(servers[0].get("api#0").is_some());
 }
 

@@ -60,16 +60,10 @@ pub(crate) fn join_first(items: &[impl AsRef<str>], limit: usize) -> String {
 /// characters or invalid UTF-8, returns `<PLACEHOLDER>`, which fails in a shell.
 pub(crate) fn shell_argument(word: &str, placeholder: &str) -> String {
     let is_altered = printable(word).contains(char::REPLACEMENT_CHARACTER) || word.ends_with('…');
-    if is_altered { format!("<{placeholder}>") } else { shell_quote(word) }
-}
-
-/// Quotes a word for a POSIX shell, if necessary.
-fn shell_quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,#".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) && !word.starts_with('#') {
-        return word.to_owned();
+    match shlex::try_quote(word) {
+        Ok(quoted) if !is_altered => quoted.into_owned(),
+        _ => format!("<{placeholder}>"),
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -169,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn shell_quote_quotes_only_special_words() {
-        let words = ["nightly", "app:1", "api#0", "a b", "it's", "$HOME", "#a"].map(shell_quote);
-        assert_eq!(words, ["nightly", "app:1", "api#0", "'a b'", r"'it'\''s'", "'$HOME'", "'#a'"]);
-        assert_eq!(shell_quote(""), "''");
+    fn shell_argument_quotes_special_words_and_replaces_altered_ones() {
+        let words = ["app:1", "a b", "$HOME", "", "a\tb", "a\0", "a…"];
+        let expected = ["app:1", "'a b'", "'$HOME'", "''", "<KEY>", "<KEY>", "<KEY>"];
+        assert_eq!(words.map(|word| shell_argument(word, "KEY")), expected);
     }
 
     #[test]
