@@ -58,9 +58,6 @@ const TLS_DISABLED: &str = "TLS needs the feature `tls-rustls` or `tls-native-tl
 const MISSING_BRACKETS: UrlError =
     UrlError::new("an IPv6 address needs brackets, as in redis://[::1]:6379");
 
-const BAD_PERCENT_ENCODING: UrlError =
-    UrlError::new("a % must be followed by two hexadecimal digits; write a literal % as %25");
-
 const BAD_MASTER_NAME: &str = "the name of the master (letters, digits and . - _) must follow the Sentinels, \
                                       as in redis-sentinel://host1:26379,host2:26379/mymaster (rediss-sentinel:// for TLS)";
 

@@ -3,10 +3,11 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 use super::{
-    BAD_PERCENT_ENCODING, UrlError,
+    UrlError,
     parts::{Parts, Scheme, is_param_name},
     split_optional,
 };
@@ -308,22 +309,12 @@ impl Login {
     }
 }
 
+/// A `%` without two hexadecimal digits stays literal, as in redis-rs.
 pub(super) fn percent_decode(text: &str) -> Result<String, UrlError> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => hex_byte(rest.next(), rest.next()).ok_or(BAD_PERCENT_ENCODING)?,
-            byte => byte,
-        });
-    }
-    String::from_utf8(bytes).map_err(|_| UrlError::new("it is not UTF-8 when percent-decoded"))
-}
-
-/// Decodes two hexadecimal digits.
-fn hex_byte(high: Option<u8>, low: Option<u8>) -> Option<u8> {
-    let [high, low] = [high?, low?].map(|digit| char::from(digit).to_digit(16));
-    u8::try_from(high? * 16 + low?).ok()
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map(Cow::into_owned).map_err(|_| {
+        UrlError::new("it is not UTF-8 when percent-decoded; write a literal % as %25")
+    })
 }
 
 /// Returns the name of a parameter in lowercase, and without `_` and `-`.

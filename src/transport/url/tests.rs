@@ -48,6 +48,11 @@ fn database_comes_from_path_and_parameter_may_repeat_it() {
 }
 
 #[test]
+fn stray_percent_sign_stays_literal() {
+    assert_eq!(settings("redis://:%a%41%@a").password(), Some("%aA%"));
+}
+
+#[test]
 fn password_may_be_empty_or_have_no_user() {
     let credentials = |url| {
         let parsed = settings(url);
@@ -301,7 +306,7 @@ fn invalid_url_error_suggests_fix() {
         ("redis://ann:p/w@b", "%2F"),
         ("redis://ann:p?w@b", "%3F"),
         ("redis://ann:p@w@b", "%40"),
-        ("redis://ann:p%w@b", "%25"),
+        ("redis://ann:p%ff@b", "%25"),
         ("redis://b#3", "redis://host:6379/3"),
         ("redis+unix:///run/a.sock?pass=p#w", "%23"),
         ("redis-sentinel://b/m?sentinel_pass=p&w", "%26"),
