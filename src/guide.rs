@@ -104,7 +104,8 @@ macro_rules! link_definitions {
             "[unfenced]: crate::guide::correctness#unfenced-locks\n",
             "[Unreleased]: crate::guide::changelog#unreleased\n",
             "[upgrade]: crate::guide::operations#upgrading-nodes-one-by-one\n",
-            "[upgrading]: crate::guide::upgrading\n",
+            "[upgrade steps]: crate::guide::changelog#upgrade-steps\n",
+            "[upgrading]: crate::guide::operations#upgrading-redlatch\n",
             "[URLs]: crate::guide::configuration#urls\n",
             "[variables]: crate::guide::cli#servers-and-settings\n",
             "[waiting]: crate::guide::using#waiting\n",
@@ -128,7 +129,6 @@ chapters! {
     correctness "correctness.md"
     recipes "recipes.md"
     operations "operations.md"
-    upgrading "upgrading.md"
     moving "moving.md"
     cli "cli.md"
     cron "cron.md"
