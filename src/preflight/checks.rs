@@ -168,8 +168,8 @@ pub(super) static MASTER_UNCHECKED: Check = Check {
     code: "master-unchecked",
     severity: Severity::Unchecked,
     consequence: "locks in its hash slots may be unavailable, and problems that make them unsafe go unnoticed",
-    advice: "check that every master runs, that this machine can reach it, and that it has the user and the password: \
-             ACL SETUSER applies to one server only",
+    advice: "check that every master runs, that this machine can reach it, and that no other Redis has its address. It needs \
+             the user, the password and +cluster|slots: ACL SETUSER applies to one server only",
 };
 pub(super) static CLOCK_UNCHECKED: Check = Check {
     code: "clock-unchecked",

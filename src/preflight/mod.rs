@@ -44,7 +44,7 @@ use crate::{
 /// | `turn-rights` | advice | the user may not use the key that records a lock's oldest waiter |
 /// | `turn-slot` | advice | the server puts that key in another hash slot than the lock |
 /// | `ping-right` | advice | the user may not `PING` |
-/// | `master-unchecked` | unchecked† | the manager has no connection to a master of a cluster, which may be down or refuse the login |
+/// | `master-unchecked` | unchecked† | the manager has no connection to a master of a cluster, which may be down, refuse the login or `CLUSTER SLOTS`, or be another Redis |
 /// | `server-unchecked` | unchecked | `INFO` is refused or lacks a field that a check needs, or a cluster's `CLUSTER SLOTS` fails |
 /// | `clock-unchecked` | unchecked | neither `TIME` nor `INFO` reports the server's clock |
 /// | `fsync-unchecked` | unchecked | the append-only file is on, but `CONFIG GET appendfsync` is refused |

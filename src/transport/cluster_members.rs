@@ -30,7 +30,7 @@ pub(crate) struct Members(Mutex<State>);
 #[derive(Default)]
 struct State {
     known: Option<Topology>,
-    /// By the address to which redis-rs connected.
+    /// By announced address. If the cluster announces no host, redis-rs has filled one in.
     rejections: BTreeMap<Address, Rejection>,
 }
 
@@ -46,6 +46,15 @@ struct Topology {
     ids: HashSet<Vec<u8>>,
     addresses: HashSet<Address>,
     masters: HashSet<Address>,
+}
+
+/// One server of a slot range.
+struct ListedServer<'a> {
+    /// Empty if none is announced.
+    host: &'a [u8],
+    port: u16,
+    id: Option<&'a [u8]>,
+    is_master: bool,
 }
 
 impl Members {
@@ -65,9 +74,8 @@ impl Members {
 
     /// Whether the server at `address`, which replied with `slots`, belongs to the cluster. If so, forgets its rejection.
     pub(super) fn admit(&self, address: &Address, slots: &Value) -> bool {
-        let topology = Topology::parse(slots);
         let mut state = lock(&self.0);
-        let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(&topology));
+        let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(slots));
         if is_member {
             state.rejections.remove(address);
         }
@@ -123,11 +131,10 @@ impl Members {
 impl State {
     /// Describes the current rejection of the server that announces this address, if there is one.
     fn rejection_of(&self, (host, port): &Address) -> Option<&str> {
-        // redis-rs connects to another host if none is announced, or through a `SingleEndpoint`. The port then identifies a server.
-        let is_only_host =
-            || self.known.iter().flat_map(|known| &known.addresses).all(|(other, _)| other == host);
         let (_, rejection) = self.rejections.iter().find(|(rejected, rejection)| {
-            rejection.is_current() && rejected.1 == *port && (rejected.0 == *host || is_only_host())
+            rejection.is_current()
+                && rejected.1 == *port
+                && (rejected.0 == *host || host.is_empty())
         })?;
         Some(&rejection.description)
     }
@@ -140,25 +147,15 @@ impl Rejection {
 }
 
 impl Topology {
-    /// Skips whatever is not a server, so that an error or another reply gives an empty topology.
     fn parse(slots: &Value) -> Self {
         let mut topology = Self::default();
-        let ranges = slots.as_sequence().unwrap_or_default().iter().filter_map(Value::as_sequence);
-        for range in ranges {
-            for (index, server) in range.iter().filter_map(Value::as_sequence).enumerate() {
-                let bytes = |index: usize| match server.get(index) {
-                    Some(Value::BulkString(bytes)) => Some(&**bytes),
-                    _ => None,
-                };
-                let Some(Value::Int(port)) = server.get(1) else { continue };
-                let Ok(port) = u16::try_from(*port) else { continue };
-                let address = (String::from_utf8_lossy(bytes(0).unwrap_or_default()).into(), port);
-                if index == 0 {
-                    topology.masters.insert(Address::clone(&address));
-                }
-                topology.addresses.insert(address);
-                topology.ids.extend(bytes(2).map(<[u8]>::to_vec));
+        for server in listed_servers(slots) {
+            let address = (String::from_utf8_lossy(server.host).into_owned(), server.port);
+            if server.is_master {
+                topology.masters.insert(address.clone());
             }
+            topology.addresses.insert(address);
+            topology.ids.extend(server.id.map(<[u8]>::to_vec));
         }
         // A Dragonfly replica reports an empty ID for its master.
         if topology.ids.contains(&[][..]) {
@@ -167,12 +164,28 @@ impl Topology {
         topology
     }
 
-    /// Whether a server that reports `other` belongs to this cluster. Proxies may report no IDs, or different ones on each socket.
-    fn overlaps(&self, other: &Self) -> bool {
+    /// Whether a server that replies with `slots` belongs to this cluster. Proxies may report no IDs, or different ones on each
+    /// socket.
+    fn overlaps(&self, slots: &Value) -> bool {
         self.ids.is_empty()
-            || !self.ids.is_disjoint(&other.ids)
-            || self.addresses == other.addresses
+            || listed_servers(slots).any(|server| server.id.is_some_and(|id| self.ids.contains(id)))
+            || self.addresses == Self::parse(slots).addresses
     }
+}
+
+/// Returns the servers of each range in a reply to `CLUSTER SLOTS`. Skips everything else, so that an error lists no server.
+fn listed_servers(slots: &Value) -> impl Iterator<Item = ListedServer<'_>> {
+    let ranges = slots.as_sequence().unwrap_or_default().iter().filter_map(Value::as_sequence);
+    let servers = ranges.flat_map(|range| range.iter().filter_map(Value::as_sequence).enumerate());
+    servers.filter_map(|(position, fields)| {
+        let bytes = |index: usize| match fields.get(index) {
+            Some(Value::BulkString(bytes)) => Some(&**bytes),
+            _ => None,
+        };
+        let Value::Int(port) = fields.get(1)? else { return None };
+        let (host, port) = (bytes(0).unwrap_or_default(), u16::try_from(*port).ok()?);
+        Some(ListedServer { host, port, id: bytes(2), is_master: position == 0 })
+    })
 }
 
 #[cfg(test)]
@@ -259,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_is_found_by_port_if_all_servers_announce_one_host() {
+    fn rejection_is_found_by_port_if_no_host_is_announced() {
         let members = members(&[("", 1, Some("A")), ("", 2, Some("B"))]);
         let description = members.reject(&address("seed", 1), "reason");
         assert_eq!(members.explain(moved(":1")).detail(), Some(&*description));

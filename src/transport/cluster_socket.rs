@@ -17,8 +17,8 @@ use std::{
 
 use futures_util::{FutureExt, future::try_join};
 use redis::{
-    Arg, AsyncConnectionConfig, Cmd, ConnectionAddr, ErrorKind, IntoConnectionInfo, Pipeline,
-    RedisError, RedisFuture, RedisResult, Value,
+    Arg, AsyncConnectionConfig, Cmd, ErrorKind, IntoConnectionInfo, Pipeline, RedisError,
+    RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
     cluster_async::Connect,
     cmd,
@@ -31,14 +31,15 @@ use crate::protocol::error::Failure;
 const TEMPORARY_CODES: [&str; 5] = ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"];
 
 tokio::task_local! {
-    /// [`Connect`] has no state, so the DNS hook of the same connect passes the members through this variable.
-    static MEMBERS: OnceLock<Arc<Members>>;
+    /// [`Connect`] has no state, so the DNS hook of the same connect passes the server through this variable.
+    static SERVER: OnceLock<Arc<Server>>;
 }
 
-/// Sets the members against which the socket of the current connect is checked. The DNS hook must call this function.
-pub(super) fn set_members(members: &Arc<Members>) {
+/// Sets the address of the current connect's server, and the members against which it is checked. The DNS hook must call this.
+pub(super) fn set_server(address: Address, members: Arc<Members>) {
+    let server = Arc::new(Server { address, members, is_admitted: AtomicBool::new(false) });
     // Without a connect, there is no socket to check.
-    let _has_connect = MEMBERS.try_with(|slot| drop(slot.set(members.clone())));
+    let _has_connect = SERVER.try_with(|slot| drop(slot.set(server)));
 }
 
 /// Whether `cmd` consists of exactly these words.
@@ -117,20 +118,12 @@ impl Connect for CheckedSocket {
         T: IntoConnectionInfo + Send + 'a,
     {
         let connect = async {
-            let info = info.into_connection_info()?;
-            let address = match info.addr() {
-                ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-                    (host.clone(), *port)
-                }
-                _ => return Err(cannot_check("it has no TCP address")),
-            };
             let socket = MultiplexedConnection::connect_with_config(info, config).await?;
-            let members = MEMBERS.with(|slot| slot.get().cloned());
-            let members = members.ok_or_else(|| cannot_check("redis-rs skipped the DNS hook"))?;
-            let server = Server { address, members, is_admitted: AtomicBool::new(false) };
-            Ok(Self { socket, server: Arc::new(server) })
+            let server = SERVER.with(|slot| slot.get().cloned());
+            let server = server.ok_or_else(|| cannot_check("redis-rs skipped the DNS hook"))?;
+            Ok(Self { socket, server })
         };
-        MEMBERS.scope(OnceLock::new(), connect).boxed()
+        SERVER.scope(OnceLock::new(), connect).boxed()
     }
 }
 

@@ -107,6 +107,19 @@ async fn locks_work_on_all_shards_with_certificate_for_name_only() {
 }
 
 #[tokio::test]
+async fn rejected_servers_are_named_by_their_announced_address() {
+    let Some(service) = Service::start(2, &[NAME, NAME, NAME]) else { return };
+    // The seed has no slots, so it is not announced.
+    for (count, server) in (1..).zip(&service.cluster.servers[..2]) {
+        server.command(&["ACL", "SETUSER", "default", "-cluster"]);
+        let manager = service.builder().node_timeout(secs(10)).build().unwrap();
+        let error = with_timeout(manager.lock(KEYS[0]).try_acquire()).await.unwrap_err();
+        let expected = format!("{} may not belong", service.proxies[0].address());
+        assert!(error.to_string().contains(&expected), "{count} rejected: {error}");
+    }
+}
+
+#[tokio::test]
 async fn certificate_with_address_needs_one_connection_to_each_shard() {
     let Some(service) = Service::start(2, &[OTHER_NAME_AND_IP, NAME_AND_IP]) else { return };
     let manager = manager(service.node());
