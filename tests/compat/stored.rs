@@ -8,14 +8,14 @@ use crate::process::run_on;
 use crate::support::{Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
 
 on_servers!(
-    old_lock_blocks_acquire_and_supports_inspect_list_and_break,
-    old_lock_cannot_be_joined_by_other_owners,
-    run_once_respects_old_done_and_held_keys,
-    fencing_tokens_continue_from_old_counter,
-    old_chosen_owner_lock_can_be_joined,
-    old_chosen_owner_lock_cannot_be_joined_until_held,
-    semaphore_counts_old_permits,
-    election_recognizes_old_leader,
+    stored_lock_blocks_acquire_and_supports_inspect_list_and_break,
+    stored_lock_cannot_be_joined_by_other_owners,
+    run_once_respects_stored_done_and_held_keys,
+    fencing_tokens_continue_from_stored_counter,
+    stored_chosen_owner_lock_can_be_joined,
+    stored_chosen_owner_lock_cannot_be_joined_until_held,
+    semaphore_counts_stored_permits,
+    election_recognizes_stored_leader,
     stored_readers_block_writer_and_admit_reader,
     stored_turn_of_writer_blocks_reader_but_that_of_reader_does_not,
     stored_turn_delays_acquire_of_free_lock_only_briefly,
@@ -90,7 +90,7 @@ async fn inspect_key(fixture: &Fixture) -> LockStatus {
     fixture.manager().inspect("k").await.unwrap()
 }
 
-async fn old_lock_blocks_acquire_and_supports_inspect_list_and_break(fixture: Fixture) {
+async fn stored_lock_blocks_acquire_and_supports_inspect_list_and_break(fixture: Fixture) {
     let manager = fixture.manager();
     for Stored { value, fence, holder, kind } in STORED {
         put(&fixture, "k", value, fence);
@@ -122,7 +122,7 @@ async fn old_lock_blocks_acquire_and_supports_inspect_list_and_break(fixture: Fi
     }
 }
 
-async fn old_lock_cannot_be_joined_by_other_owners(fixture: Fixture) {
+async fn stored_lock_cannot_be_joined_by_other_owners(fixture: Fixture) {
     for Stored { value, fence, kind, .. } in STORED {
         put(&fixture, "k", value, fence);
         let others = ["another", "0f3c9a1e5b7d42688c1f2e3d4a5b6c7e", "9c1f2e3d4a5b6c7d"];
@@ -139,7 +139,7 @@ async fn old_lock_cannot_be_joined_by_other_owners(fixture: Fixture) {
     }
 }
 
-async fn run_once_respects_old_done_and_held_keys(fixture: Fixture) {
+async fn run_once_respects_stored_done_and_held_keys(fixture: Fixture) {
     let run = async || {
         let work = async |_: &_| Ok::<_, Error>(());
         with_timeout(fixture.manager().lock("k").run_once(secs(60), work)).await.unwrap()
@@ -172,7 +172,7 @@ const LEFTOVER_COUNTERS: [&str; 11] = [
     "04000000000000000 9c1f2e3d4a5b6c7dx",
 ];
 
-async fn fencing_tokens_continue_from_old_counter(fixture: Fixture) {
+async fn fencing_tokens_continue_from_stored_counter(fixture: Fixture) {
     for counter in LEFTOVER_COUNTERS {
         for owner in [None, Some("worker-7")] {
             fixture.servers().iter().for_each(|server| put_fence(server, "k", Some(counter)));
@@ -190,7 +190,7 @@ async fn fencing_tokens_continue_from_old_counter(fixture: Fixture) {
     }
 }
 
-async fn old_chosen_owner_lock_can_be_joined(fixture: Fixture) {
+async fn stored_chosen_owner_lock_can_be_joined(fixture: Fixture) {
     put(&fixture, "k", "worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7dh"));
     let owner = OwnerToken::new("worker-7").unwrap();
     let request = fixture.manager().lock("k").owner(owner).ttl(secs(1_200));
@@ -202,7 +202,7 @@ async fn old_chosen_owner_lock_can_be_joined(fixture: Fixture) {
     fixture.wait_until_empty("k").await;
 }
 
-async fn old_chosen_owner_lock_cannot_be_joined_until_held(fixture: Fixture) {
+async fn stored_chosen_owner_lock_cannot_be_joined_until_held(fixture: Fixture) {
     put(&fixture, "k", "worker-7", Some("4000000000000000 9c1f2e3d4a5b6c7d"));
     let owner = OwnerToken::new("worker-7").unwrap();
     let request = fixture.manager().lock("k").owner(owner).retry(Retry::never());
@@ -210,7 +210,7 @@ async fn old_chosen_owner_lock_cannot_be_joined_until_held(fixture: Fixture) {
     assert!(fixture.servers().iter().all(|server| server.get("k").as_deref() == Some("worker-7")));
 }
 
-async fn semaphore_counts_old_permits(fixture: Fixture) {
+async fn semaphore_counts_stored_permits(fixture: Fixture) {
     for slot in ["reports#0", "reports#2"] {
         put(&fixture, slot, "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d", Some("4000000000000000"));
     }
@@ -220,7 +220,7 @@ async fn semaphore_counts_old_permits(fixture: Fixture) {
     assert!(permits().await.unwrap_err().is_contended());
 }
 
-async fn election_recognizes_old_leader(fixture: Fixture) {
+async fn election_recognizes_stored_leader(fixture: Fixture) {
     let value = "db1-4711/\u{1}0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
     put(&fixture, "k", value, Some("4000000000000000"));
     let election = fixture.manager().election("k");
