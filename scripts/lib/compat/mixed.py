@@ -111,7 +111,7 @@ def accepted(nodes):
 
 def places(url):
     """Both versions must lock in the same place for the same URL."""
-    forms = {f"same-place-for-url{form}": form for form in ("/0", "/3", "/?protocol=resp3", "?db=3")}
+    forms = {f"same-place-for-url{form}": form for form in ("/0", "/3", "/?protocol=resp3", "/3?db=3")}
 
     def scene_of(name, pair, end):
         try:
