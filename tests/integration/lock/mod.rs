@@ -2,6 +2,7 @@
 
 mod acquire;
 mod any_of;
+#[cfg(feature = "test-util")]
 mod done_mark_outage;
 mod error_kinds;
 mod extend;
