@@ -290,12 +290,14 @@ pub(crate) async fn wait_until_listed_as_master(
 ) {
     let id = node_id(master);
     for server in servers {
-        eventually("the new master is listed", async || {
-            let nodes: String = server.query(&["CLUSTER", "NODES"]);
-            nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
-        })
-        .await;
+        eventually("the new master is listed", async || lists_as_master(server, &id)).await;
     }
+}
+
+/// Whether `server` lists the node `id` as a master.
+pub(crate) fn lists_as_master(server: &Server, id: &str) -> bool {
+    let nodes: String = server.query(&["CLUSTER", "NODES"]);
+    nodes.lines().any(|node| node.starts_with(id) && node.contains("master"))
 }
 
 /// A field of `INFO replication`, or an empty string if the query fails.

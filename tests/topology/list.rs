@@ -27,8 +27,9 @@ fn names_master(master: &Server) -> String {
     format!("a master of the cluster: {}", master.name())
 }
 
-fn client_count(server: &Server) -> usize {
-    server.query::<String>(&["CLIENT", "LIST", "TYPE", "normal"]).lines().count()
+fn client_ids(server: &Server) -> Vec<String> {
+    let clients: String = server.query(&["CLIENT", "LIST", "TYPE", "normal"]);
+    clients.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
 }
 
 #[tokio::test]
@@ -60,20 +61,19 @@ async fn list_finds_new_shard_on_connection_that_ends_with_call() {
     let cluster = Cluster::with_empty_master(1);
     let (old_master, manager) = (&cluster.servers[0], cluster.manager());
     let guard = with_timeout(manager.lock("stays").acquire()).await.unwrap();
-    let (clients, accepted) = (client_count(old_master), old_master.accepted());
+    let (clients, accepted) = (client_ids(old_master).len(), old_master.accepted());
     assert_eq!(list(&manager).await.unwrap(), ["stays"]);
     assert_eq!(old_master.accepted(), accepted, "no master is missing, so one search is enough");
 
     let migration = cluster.start_migration("moves");
     migration.finish();
-    let client_ids = || {
-        let clients: String = old_master.query(&["CLIENT", "LIST", "TYPE", "normal"]);
-        clients.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>()
-    };
-    let ids_before = client_ids();
+    let ids_before = client_ids(old_master);
     assert_eq!(ids_before.len(), clients);
     assert_eq!(list(&manager).await.unwrap(), ["stays"]);
-    eventually("only the manager's connection is left", async || client_ids() == ids_before).await;
+    eventually("only the manager's connection is left", async || {
+        client_ids(old_master) == ids_before
+    })
+    .await;
 
     hold(&cluster.manager(), &["moves"]).await;
     assert_eq!(list(&manager).await.unwrap(), ["moves", "stays"]);

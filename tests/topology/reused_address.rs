@@ -5,7 +5,7 @@ use std::thread;
 use redlatch::deadpool_redis::redis::{self, Value};
 use redlatch::{Error, LockManager, Node};
 
-use crate::cluster_fixture::{Cluster, node_id, wait_until};
+use crate::cluster_fixture::{Cluster, lists_as_master, node_id, wait_until};
 use crate::proxied_cluster::{ProxiedCluster, close_sockets};
 use crate::support::{
     LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, eventually, secs, with_timeout,
@@ -207,10 +207,7 @@ fn fail_over(cluster: &Cluster) {
     replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     let id = node_id(replica);
     for server in cluster.servers.iter().filter(|server| server.port() != master.port()) {
-        wait_until("the new master is listed", || {
-            let nodes: String = server.query(&["CLUSTER", "NODES"]);
-            nodes.lines().any(|node| node.starts_with(&id) && node.contains("master"))
-        });
+        wait_until("the new master is listed", || lists_as_master(server, &id));
     }
 }
 

@@ -38,11 +38,12 @@ fn assert_ends_at(elapsed: Duration, expected: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn complete_succeeds_after_outage_that_lock_survives() {
-    for (node_count, fail) in [1, 3].into_iter().flat_map(|n| [(n, true), (n, false)]) {
+    let outages: [fn(&Faults); 2] = [Faults::down, Faults::hang];
+    for (node_count, start_outage) in [1, 3].into_iter().flat_map(|n| outages.map(|it| (n, it))) {
         let (builder, faults) = builder(node_count);
         let manager = builder.build().unwrap();
         let guard = manager.lock("k").await.unwrap();
-        faults.iter().for_each(if fail { Faults::down } else { Faults::hang });
+        faults.iter().for_each(start_outage);
         let recover = async {
             sleep(secs(16)).await;
             faults.iter().for_each(Faults::up);
