@@ -1,8 +1,9 @@
 //! Finds the masters of a cluster that are missing from its reply to `INFO`.
 //!
 //! redis-rs sends `INFO` once to each master's address to which it is connected, and silently skips the others. So the
-//! addresses that replied are compared with those in `CLUSTER SLOTS`. A master is reported only if their numbers
-//! differ, because redis-rs can spell an address differently: it fills in a host that the cluster does not announce.
+//! addresses that replied are compared with those in `CLUSTER SLOTS`. redis-rs can spell an address differently: it
+//! fills in a host that the cluster does not announce. So [`fetch`] lets only their numbers decide whether a master is missing, and
+//! [`check_prefix`] takes a [`Comparison`].
 //!
 //! No command is sent to a missing master or for its slots. If that master hangs, such a command makes locks fail on the
 //! healthy shards too.
@@ -108,7 +109,10 @@ fn master_of_prefix(slots: &Value, prefix: &str) -> Option<String> {
     let slot = Slot::for_key(crate::types::key::hash_tag(prefix)?);
     // redis-rs does not expose the number of a slot.
     let number = i64::from((0..=u16::MAX).find(|number| Slot::new(*number) == Some(slot))?);
-    let has_slot = |range: &&Value| matches!(range.as_sequence(), Some([Value::Int(first), Value::Int(last), ..]) if (*first..=*last).contains(&number));
+    let has_slot = |range: &&Value| match range.as_sequence() {
+        Some([Value::Int(first), Value::Int(last), ..]) => (*first..=*last).contains(&number),
+        _ => false,
+    };
     master_of_range(slots.as_sequence()?.iter().find(has_slot)?)
 }
 

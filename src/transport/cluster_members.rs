@@ -82,7 +82,8 @@ impl Members {
         is_member
     }
 
-    /// Records that the server at `address` was rejected, and logs it unless it was recently. Returns the description.
+    /// Records that the server at `address` was rejected. Logs that unless its last rejection is still current. Returns the
+    /// description.
     pub(super) fn reject(&self, address: &Address, reason: &str) -> String {
         let server = url::host_and_port(&address.0, address.1);
         let description = format!("{server} {NOT_A_MEMBER}, and is not used: {reason}");
@@ -103,7 +104,8 @@ impl Members {
         description
     }
 
-    /// If `error` redirects to a rejected server, replaces its text with the reason. The code stays, so that it is handled as before.
+    /// If `error` redirects to a rejected server, replaces its text with the reason. The code stays, because resends and
+    /// `preflight` depend on it.
     pub(super) fn explain(&self, error: RedisError) -> RedisError {
         let describe = || {
             let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
