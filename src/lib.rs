@@ -29,8 +29,8 @@
 //! because a holder can be paused at any point and resume after another client has acquired its lock (Kleppmann, "How
 //! to do distributed locking", 2016).
 //!
-//! **A plain [`acquire`](LockRequest::acquire) does not renew the lock, and does not stop your work when the lock is
-//! lost.** [`run`](LockRequest::run) does both. If you keep the guard yourself, renew the lock with
+//! **[`acquire`](LockRequest::acquire) does not [renew](guide::using#renewal) a lock whose TTL you have set, and does not stop
+//! your work when a lock is lost.** [`run`](LockRequest::run) does both. If you keep the guard yourself, renew such a lock with
 //! [`auto_renew`](LockRequest::auto_renew) or [`start_renewal`](LockGuard::start_renewal), and watch for its loss with
 //! [`while_held`](LockGuard::while_held) or [`lost`](LockGuard::lost).
 //!

@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use super::schedule::RenewalMode;
 use crate::{metrics::Label, rt::clock::LeaseInstant, rt::random, types::event::RenewalEvent};
 
 #[derive(Debug)]
@@ -34,8 +35,8 @@ pub(crate) enum Origin {
 /// Settings for automatic renewal.
 #[derive(Clone)]
 pub(crate) struct RenewalConfig {
-    /// Whether renewal starts with the acquisition. If not, the settings are kept for `LockGuard::start_renewal`.
-    pub(crate) is_automatic: bool,
+    /// The mode at the acquisition. If it is `Off`, the settings are kept for `LockGuard::start_renewal`.
+    pub(crate) initial_mode: RenewalMode,
     /// The renewal interval. Defaults to a third of the TTL.
     pub(crate) every: Option<Duration>,
     /// The limit on how long renewals keep the lock, counted from its acquisition.
@@ -54,13 +55,18 @@ pub(super) type RenewalCallback = Arc<dyn Fn(&RenewalEvent) + Send + Sync>;
 impl RenewalConfig {
     pub(crate) fn new() -> Self {
         Self {
-            is_automatic: true,
+            initial_mode: RenewalMode::On,
             every: None,
             max_hold: None,
             on_event: None,
             first_due: None,
             jitter: random::unit(),
         }
+    }
+
+    /// Whether the request has enabled `auto_renew`, or is for a method that does so.
+    pub(crate) fn is_explicit(&self) -> bool {
+        self.initial_mode == RenewalMode::On
     }
 
     /// When the next renewal is due, for a lock last extended at `extended_at`. `validity` is `ttl` minus drift.

@@ -35,14 +35,24 @@ pub(crate) enum RenewalMode {
     Off,
     /// The lock is renewed, as far as `max_hold` allows.
     On,
+    /// Like `On`, but only because nobody has chosen the TTL.
+    Implied,
     /// The caller has stopped renewal. The background task still reports the loss of the lock.
     Stopped,
+    /// Like `Stopped`, because the caller has extended a lock whose renewal was implied.
+    EndedByExtend,
+}
+
+impl RenewalMode {
+    pub(crate) const fn is_renewed(self) -> bool {
+        matches!(self, Self::On | Self::Implied)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RenewalTimer {
     Unset,
-    /// The claim is on its way to the background task.
+    /// The claim is on its way to the background task, or its timers are deferred.
     Requested,
     /// The timer is pending, its renewal is in flight, or `max_hold` allows no further renewal.
     Set,
@@ -76,9 +86,8 @@ pub(crate) struct MissingTimers {
 
 impl Schedule {
     pub(super) fn new(config: Option<Arc<RenewalConfig>>) -> Self {
-        let is_automatic = config.as_ref().is_some_and(|config| config.is_automatic);
         let state = ScheduleState {
-            mode: if is_automatic { RenewalMode::On } else { RenewalMode::Off },
+            mode: config.as_ref().map_or(RenewalMode::Off, |config| config.initial_mode),
             renewal_timer: RenewalTimer::Unset,
             has_deadline_timer: false,
             is_renewal_pending: false,
@@ -101,10 +110,11 @@ impl Schedule {
         lock(&self.state).mode
     }
 
-    /// Sets the renewal settings, unless there already are some, and turns renewal on if they are automatic.
+    /// Sets the renewal settings, unless there already are some, and turns renewal on if they say so.
     pub(crate) fn configure(&self, config: Arc<RenewalConfig>) {
-        if self.config.get_or_init(|| config).is_automatic {
-            lock(&self.state).mode = RenewalMode::On;
+        let mode = self.config.get_or_init(|| config).initial_mode;
+        if mode.is_renewed() {
+            lock(&self.state).mode = mode;
         }
     }
 
@@ -119,20 +129,40 @@ impl Schedule {
     /// Stops renewal. Has no effect on a lost lock, so that the stop is not logged as the cause of an earlier loss.
     pub(crate) fn stop(&self, status: Status) {
         let mut state = lock(&self.state);
-        if state.mode == RenewalMode::On && status.loss().is_none() {
+        if state.mode.is_renewed() && status.loss().is_none() {
             state.mode = RenewalMode::Stopped;
         }
     }
 
-    /// Returns whether the caller must send the claim to the background task: renewal is on, and its timer is neither
-    /// set nor already requested.
-    pub(crate) fn request_renewal_timer(&self) -> bool {
+    /// Ends an implied renewal, because the caller extends the lock itself.
+    pub(crate) fn on_extend(&self) {
         let mut state = lock(&self.state);
-        let is_needed = state.mode == RenewalMode::On && state.renewal_timer == RenewalTimer::Unset;
+        if state.mode == RenewalMode::Implied {
+            state.mode = RenewalMode::EndedByExtend;
+        }
+    }
+
+    /// Returns the mode if the caller must pass the claim to the background task: the lock is renewed, and its timer is
+    /// neither set nor already requested.
+    pub(crate) fn request_renewal_timer(&self) -> Option<RenewalMode> {
+        let mut state = lock(&self.state);
+        let is_needed = state.mode.is_renewed() && state.renewal_timer == RenewalTimer::Unset;
         if is_needed {
             state.renewal_timer = RenewalTimer::Requested;
         }
-        is_needed
+        is_needed.then_some(state.mode)
+    }
+
+    pub(crate) fn is_timer_requested(&self) -> bool {
+        lock(&self.state).renewal_timer == RenewalTimer::Requested
+    }
+
+    /// Whether the lock lasts only if the background task runs. With an implied renewal, that is not assumed until the task
+    /// has set the lock's timers, because a program that holds its locks briefly can leave the task's runtime idle.
+    pub(crate) fn depends_on_task(&self) -> bool {
+        let state = lock(&self.state);
+        state.mode == RenewalMode::On
+            || state.mode == RenewalMode::Implied && state.renewal_timer == RenewalTimer::Set
     }
 
     /// Returns the timers that the background task does not have yet, and records that it has them from now on.
@@ -146,7 +176,7 @@ impl Schedule {
     /// Called when a renewal is due. Returns `true` if renewal is stopped, and the timer must therefore be discarded.
     pub(crate) fn unschedule_if_stopped(&self) -> bool {
         let mut state = lock(&self.state);
-        let is_stopped = state.mode == RenewalMode::Stopped;
+        let is_stopped = !state.mode.is_renewed();
         if is_stopped {
             state.renewal_timer = RenewalTimer::Unset;
             state.is_renewal_pending = false;

@@ -19,6 +19,8 @@ use crate::{
 
 /// The logged cause if a lock expired after the caller stopped its renewal.
 const CAUSE_STOPPED: &str = "its renewal was stopped by `stop_renewal`";
+/// The logged cause if a lock expired after an extend had ended its implied renewal.
+const CAUSE_EXTENDED: &str = "its renewal was ended by `extend`; to keep it on, use `auto_renew`";
 /// The logged cause if a lock expired while its renewal was pending.
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// The logged cause if a lock expired before its renewal began.
@@ -87,8 +89,12 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
     let advice = match (reason, claim.schedule.mode()) {
         (LossReason::Expired, RenewalMode::Off) => "use `auto_renew` or a longer TTL",
         (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
-        (LossReason::Expired, RenewalMode::On) => {
-            "`auto_renew` did not keep it: check for a blocked runtime, an outage or `max_hold`"
+        (LossReason::Expired, RenewalMode::EndedByExtend) => CAUSE_EXTENDED,
+        (LossReason::Expired, RenewalMode::On | RenewalMode::Implied) => {
+            "renewal did not keep it: check for a blocked runtime, an outage or `max_hold`"
+        }
+        (_, RenewalMode::On | RenewalMode::Implied) => {
+            "use `while_held` to stop the work at a loss"
         }
         _ => "use `auto_renew` and `while_held` to stop the work at a loss",
     };
@@ -141,6 +147,8 @@ fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
         (claim.schedule.mode(), claim.schedule.has_reached_max_hold());
     let cause = if mode == RenewalMode::Stopped && !has_reached_max_hold {
         CAUSE_STOPPED
+    } else if mode == RenewalMode::EndedByExtend && !has_reached_max_hold {
+        CAUSE_EXTENDED
     } else if let Some(last_failure) = claim.reports.last_renewal_failure() {
         return Some(last_failure.into_error(claim.key()).to_string());
     } else if mode == RenewalMode::Off || has_reached_max_hold {

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::quorum::Quorum;
 use crate::{
-    claim::{Claim, ClaimState, command::TouchMode, schedule::RenewalMode, wait::Condition},
+    claim::{Claim, ClaimState, command::TouchMode, wait::Condition},
     logging,
     rt::{self, background::Background, clock, lock, random},
     targets,
@@ -65,7 +65,7 @@ struct Job {
 pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
     let first_pass_at = Instant::now() + delay_before(0);
     let job = Job { claim: Arc::downgrade(claim), first_pass_at };
-    let is_renewed = claim.schedule.mode() == RenewalMode::On;
+    let is_renewed = claim.schedule.depends_on_task();
     let HealQueues { renewed, others } = &quorum.heal_queues;
     let shared_queue = if is_renewed { renewed } else { others };
     let mut queue = lock(shared_queue);

@@ -26,7 +26,7 @@ use self::{
     turn_guard::Turns,
 };
 use crate::{
-    claim::{Claim, Progress, options::RenewalConfig},
+    claim::{Claim, Progress, options::RenewalConfig, schedule::RenewalMode},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,
@@ -128,19 +128,27 @@ impl Engine {
     /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if renewal is not
     /// on, or if the task already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
-        if !claim.schedule.request_renewal_timer() {
-            return;
-        }
-        if !self.send_to_task(claim) {
-            // The task is not running. A newly started task finds the claim in the registry.
+        let Some(mode) = claim.schedule.request_renewal_timer() else { return };
+        let is_task_running = if mode == RenewalMode::Implied {
+            if self.registry.defer_timers(claim) {
+                self.settings.background.displace_woken_task();
+            }
+            self.is_task_running()
+        } else {
+            self.send_to_task(claim)
+        };
+        if !is_task_running {
+            // A newly started task finds the claim in the registry.
             self.ensure_task();
         }
     }
 
     /// If the lock is auto-renewed, yields to the runtime, so that the background task receives the newly acquired lock
     /// before the caller can block the thread.
+    ///
+    /// An implied renewal does not yield, because inside another executor's `block_on`, tokio would never wake the caller.
     pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
-        if renewal.is_some_and(|renewal| renewal.is_automatic) {
+        if renewal.is_some_and(RenewalConfig::is_explicit) {
             self.settings.background.yield_to_tasks().await;
         }
     }

@@ -233,7 +233,7 @@ impl LockStatus {
         self.holder.as_ref().and_then(Holder::taken_at)
     }
 
-    /// Whether the holder's auto-renewal is on schedule. `None` if the lock has no auto-renewal, or if that is unknown.
+    /// Whether the holder's auto-renewal is on schedule. `None` if the lock has no renewal or only an implied one, or if that is unknown.
     /// Only for the CLI.
     #[doc(hidden)]
     #[must_use]

@@ -50,9 +50,9 @@ use crate::{
 ///
 /// # Hold the lock for long enough
 ///
-/// A lock is not renewed by default. Enable [`auto_renew`](crate::LockRequest::auto_renew), call
-/// [`start_renewal`](Self::start_renewal) on a lock that you already hold, or call [`extend`](Self::extend) between the
-/// steps of the work.
+/// If you set no TTL, [renewal is implied](crate::guide::using#renewal). Otherwise enable
+/// [`auto_renew`](crate::LockRequest::auto_renew), call [`start_renewal`](Self::start_renewal) on a lock that you already
+/// hold, or call [`extend`](Self::extend) between the steps of the work.
 ///
 /// # Stop when the lock is lost
 ///
@@ -198,6 +198,8 @@ impl LockGuard {
 
     /// Makes the lock last at least `ttl` from now.
     ///
+    /// **This ends an [implied renewal](crate::guide::using#renewal),** even if the nodes fail.
+    ///
     /// While the lock is valid, this method retries after any failure of the nodes, even a missing ACL permission, so it can
     /// take the rest of the TTL. [`try_extend`](Self::try_extend) does not retry.
     ///
@@ -264,8 +266,8 @@ impl LockGuard {
         result.inspect_err(|_| self.claim().mark_loss_returned())
     }
 
-    /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. Has no
-    /// effect if renewal is already on.
+    /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. If the
+    /// lock is already renewed, the only effect is that [`extend`](Self::extend) no longer ends an implied renewal.
     ///
     /// The interval counts from the last acquire, extend or renewal, so an overdue renewal is sent at once. The
     /// request's [`auto_renew_every`](crate::LockRequest::auto_renew_every),
@@ -316,7 +318,7 @@ impl LockGuard {
     /// ```
     /// # use redlatch::{LockManager, LossReason};
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
-    /// let guard = LockManager::in_memory().lock("k").auto_renew().await?;
+    /// let guard = LockManager::in_memory().lock("k").await?;
     /// guard.stop_renewal();
     /// assert_eq!(guard.lost().await, LossReason::Expired); // after the TTL
     /// # Ok(()) }
@@ -392,10 +394,10 @@ impl LockGuard {
     /// Returns a future that completes when at most `early` is left of the lock's validity, so that you can finish or
     /// hand over in time.
     ///
-    /// Extends and renewals postpone the future. With auto-renewal, choose a TTL of at least twice `early`, and an
-    /// interval of at most the default, a third of the TTL. The future then completes only if renewals keep
-    /// failing or have [stopped](crate::LockRequest::max_hold). It completes at once if less than `early` is left, or
-    /// if the lock is lost.
+    /// Extends and renewals postpone the future. With renewal, the TTL must be at least twice `early`, and the
+    /// interval at most the default, a third of the TTL. A TTL that you set needs [`auto_renew`](crate::LockRequest::auto_renew).
+    /// The future then completes only if renewals keep failing or have [stopped](crate::LockRequest::max_hold). It completes at
+    /// once if less than `early` is left, or if the lock is lost.
     ///
     /// # Cancel safety
     ///

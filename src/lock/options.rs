@@ -6,7 +6,10 @@ use std::{
 };
 
 use crate::{
-    claim::options::{RenewalConfig, max_interval},
+    claim::{
+        options::{RenewalConfig, max_interval},
+        schedule::RenewalMode,
+    },
     error::{Error, Result},
     logging,
     metrics::Label,
@@ -22,6 +25,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
+    /// Whether the lock is renewed even without `auto_renew`, because nobody has chosen its TTL.
+    pub(super) is_renewal_implied: bool,
     /// The request's own wait timeout. Only this one makes `run_once` wait.
     pub(super) wait_timeout: Option<Duration>,
     /// The manager's wait timeout, or `None` for an election.
@@ -35,7 +40,7 @@ pub(crate) struct Options {
     pub(crate) unfenced: bool,
     /// Whether the lock is acquired as one of several readers.
     pub(super) is_shared: bool,
-    /// Whether renewal starts with the acquisition. If `false`, `renewal` applies only to a later `start_renewal`.
+    /// Whether renewal is requested. If it is not implied either, `renewal` applies only to a later `start_renewal`.
     pub(crate) auto_renew: bool,
     pub(crate) renewal: RenewalConfig,
     /// How long after the acquire the key stays in Redis, even if the lock is released earlier.
@@ -48,6 +53,7 @@ impl Options {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             ttl: settings.ttl,
+            is_renewal_implied: !settings.is_ttl_explicit,
             wait_timeout: None,
             default_wait_timeout: settings.wait_timeout,
             retry: settings.retry.clone(),
@@ -71,18 +77,27 @@ impl Options {
     /// because the request applies these only once it holds all its locks.
     pub(super) fn for_lock_all(&self) -> Self {
         let mut options = Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() };
+        options.is_renewal_implied = false;
         options.renewal.max_hold = None;
         options.renewal.on_event = None;
         options
     }
 
-    /// Returns the renewal settings, if auto-renewal is on or a later `start_renewal` would need them. The interval is
+    /// Returns the renewal settings, if the lock is renewed or a later `start_renewal` would need them. The interval is
     /// capped so that a late renewal still completes before the lock expires.
     pub(crate) fn renewal(&self, settings: &Settings) -> Option<Arc<RenewalConfig>> {
         let mut renewal = self.renewal.clone();
         renewal.every = renewal.every.map(|every| every.min(self.max_interval(settings)));
-        renewal.is_automatic = self.auto_renew;
-        let is_needed = self.auto_renew || renewal.max_hold.is_some() || renewal.on_event.is_some();
+        renewal.initial_mode = if self.auto_renew {
+            RenewalMode::On
+        } else if self.is_renewal_implied {
+            RenewalMode::Implied
+        } else {
+            RenewalMode::Off
+        };
+        let is_needed = renewal.initial_mode.is_renewed()
+            || renewal.max_hold.is_some()
+            || renewal.on_event.is_some();
         is_needed.then(|| renewal.into())
     }
 

@@ -203,7 +203,7 @@ impl LockSet {
     /// # use std::time::Duration;
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
-    /// let set = LockManager::in_memory().lock_all(["a", "b"]).acquire().await?;
+    /// let set = LockManager::in_memory().lock_all(["a", "b"]).ttl(Duration::from_secs(10)).acquire().await?;
     /// set.start_renewal()?;
     /// tokio::time::sleep(Duration::from_secs(3600)).await;
     /// assert!(set.is_valid());

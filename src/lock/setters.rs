@@ -13,8 +13,8 @@ macro_rules! setters {
     (@ttl) => {
         /// Sets how long Redis keeps the lock unless it is extended. Default: the manager's TTL, which is 30 seconds.
         ///
-        /// The TTL is also the longest time that other clients wait if the holder crashes. Work that takes longer than
-        /// the TTL needs [`auto_renew`](Self::auto_renew).
+        /// The TTL is also the longest time that other clients wait if the holder crashes. **Setting it turns
+        /// [implied renewal](crate::guide::using#renewal) off,** so work that takes longer needs [`auto_renew`](Self::auto_renew).
         ///
         /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift
         /// allowance](crate::LockManagerBuilder::clock_drift), which by default is 1 % of the TTL plus 2 ms. Otherwise
@@ -32,6 +32,7 @@ macro_rules! setters {
         #[doc(alias("lease", "expiry"))]
         pub const fn ttl(mut self, ttl: std::time::Duration) -> Self {
             self.options.ttl = ttl;
+            self.options.is_renewal_implied = false;
             self
         }
     };
@@ -156,7 +157,8 @@ macro_rules! setters {
     };
     (@auto_renew) => {
         /// Renews the lock in the background, every third of its TTL, as long as the guard lives or until you call
-        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off.
+        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off, but without a TTL,
+        /// [renewal is implied](crate::guide::using#renewal).
         ///
         /// The lock can still be lost, for example in an outage. That is logged, but does not interrupt your work
         /// unless the work runs in [`while_held`](crate::LockGuard::while_held).
@@ -221,10 +223,9 @@ macro_rules! setters {
     (@on_renewal) => {
         /// Sets a callback for renewals, failed renewals and the loss of the lock. Default: none.
         ///
-        /// The callback is called only for locks with auto-renewal, or after
-        /// [`start_renewal`](crate::LockGuard::start_renewal). It runs on the manager's background task, so it
-        /// should return quickly. A panic in it is caught and logged. Not every failed renewal is reported: see
-        /// [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
+        /// The callback is called only for locks that are or were [renewed](crate::guide::using#renewal). It runs on the manager's
+        /// background task, so it should return quickly. A panic in it is caught and logged. Not every failed renewal is reported:
+        /// see [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///
         /// The callback can outlive the lock. If it sends to a channel, stop the receiver on [`loss`](crate::LockGuard::loss),
@@ -250,8 +251,8 @@ macro_rules! setters {
     (@max_hold) => {
         /// Limits how long auto-renewal may keep the lock. Default: as long as the guard lives.
         ///
-        /// This does not turn renewal on. After a plain `acquire` without [`auto_renew`](Self::auto_renew), the lock still
-        /// ends after its TTL.
+        /// This does not turn renewal on. If you set a [`ttl`](Self::ttl) without [`auto_renew`](Self::auto_renew), the lock
+        /// still ends after that TTL.
         ///
         /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). The
         /// last renewal extends the lock only to the end of that time, and is reported as
@@ -260,7 +261,7 @@ macro_rules! setters {
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
         /// `max_hold` must be at least the TTL, or acquiring fails with [`Error::Config`](crate::Error::Config). For a
-        /// limit below the default 30 seconds, set the [`ttl`](Self::ttl) too.
+        /// limit below the default 30 seconds, set the [`ttl`](Self::ttl) too, which then needs `auto_renew`.
         ///
         /// ```
         /// # use std::time::Duration;

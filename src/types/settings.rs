@@ -25,6 +25,8 @@ pub(crate) struct Settings {
     pub(crate) key_prefix: String,
     /// The default TTL, which a request can override.
     pub(crate) ttl: Duration,
+    /// Whether the program has chosen `ttl`. If not, it is capped at the restart quarantine, and renewal is implied.
+    pub(crate) is_ttl_explicit: bool,
     pub(crate) retry: Retry,
     /// The default wait timeout, which a request can override.
     pub(crate) wait_timeout: Option<Duration>,
@@ -111,6 +113,7 @@ impl Default for Settings {
         Self {
             key_prefix: String::new(),
             ttl: Duration::from_secs(30),
+            is_ttl_explicit: false,
             retry: Retry::default(),
             wait_timeout: None,
             clock_drift: ClockDrift::default(),

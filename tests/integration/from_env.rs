@@ -42,6 +42,9 @@ async fn service_child_process() {
         };
         let guard = manager.lock("k").acquire().await?;
         let ttl = guard.ttl();
+        if env::var_os(OUTLAST_TTL).is_some() {
+            guard.while_held(tokio::time::sleep(ttl)).await?;
+        }
         guard.forget();
         Ok::<_, Error>(ttl)
     };
@@ -55,6 +58,8 @@ async fn service_child_process() {
 }
 
 const SERVICE: &str = "REDLATCH_TEST_SERVICE";
+/// If this variable is set, the service works for as long as the TTL.
+const OUTLAST_TTL: &str = "REDLATCH_TEST_OUTLAST_TTL";
 /// If this variable is set, the service passes its value to `key_prefix`.
 const OWN_PREFIX: &str = "REDLATCH_TEST_OWN_PREFIX";
 
@@ -119,12 +124,12 @@ async fn empty_variable_is_treated_as_unset() {
 
 /// Otherwise the default TTL of 30 s would exceed the quarantine, and be rejected.
 #[tokio::test]
-async fn short_quarantine_lowers_default_ttl() {
+async fn short_quarantine_lowers_default_ttl_and_keeps_renewal_implied() {
     let server = Server::start();
     let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
     let quarantine = ("REDLATCH_RESTART_QUARANTINE", "1s");
     crate::support::eventually("the server votes", async || {
-        service(&[nodes, timeout, quarantine]).await == "locked for 1s"
+        service(&[nodes, timeout, quarantine, (OUTLAST_TTL, "")]).await == "locked for 1s"
     })
     .await;
 }

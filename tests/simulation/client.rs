@@ -24,6 +24,17 @@ pub(super) const FOREVER: Duration = Duration::from_secs(100_000);
 /// The key under which a `lock_all` request is registered as a waiter.
 pub(super) const ALL_KEYS: &str = "all keys";
 
+/// Sets the TTL of a request of any type, if there is one. The request types share no trait.
+macro_rules! with_ttl {
+    ($request:expr, $ttl:expr) => {
+        match $ttl {
+            Some(ttl) => $request.ttl(ttl),
+            None => $request,
+        }
+    };
+}
+pub(super) use with_ttl;
+
 /// A process and its manager.
 pub(super) struct Client {
     pub(super) process: Arc<Process>,
@@ -54,9 +65,7 @@ fn build_manager(servers: &[Arc<Server>]) -> LockManager {
     let builder = if plan.unfenced { builder.unfenced() } else { builder };
     let builder = match plan.kind.quarantine() {
         // Waiters must outlast the outage that the quarantine causes.
-        Some(max_ttl) => {
-            builder.ttl(max_ttl).restart_quarantine(max_ttl).outage_patience(Duration::MAX)
-        }
+        Some(max_ttl) => builder.restart_quarantine(max_ttl).outage_patience(Duration::MAX),
         None => builder,
     };
     let manager = builder.build().expect("valid settings");
@@ -185,8 +194,8 @@ impl Worker {
     /// Builds a request with random options. Also returns whether it has an explicit owner token.
     fn request(&self, key: &str, role: Role, method: Method) -> (LockRequest, bool) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
-        let ttl = sim.plan.ttl(rng);
-        let mut request = self.client().manager().lock(key).ttl(ttl);
+        let ttl = sim.plan.request_ttl(rng);
+        let mut request = with_ttl!(self.client().manager().lock(key), ttl);
         if rng.chance(30) {
             request = request.auto_renew();
         }
@@ -213,9 +222,9 @@ impl Worker {
     /// Acquires any free slot of the semaphore.
     async fn semaphore_round(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
-        let ttl = sim.plan.ttl(rng);
+        let ttl = sim.plan.request_ttl(rng);
         let mut request =
-            self.client().manager().semaphore(SEMAPHORE, sim.plan.keys.len()).ttl(ttl);
+            with_ttl!(self.client().manager().semaphore(SEMAPHORE, sim.plan.keys.len()), ttl);
         if rng.chance(30) {
             request = request.auto_renew();
         }
@@ -243,8 +252,9 @@ impl Worker {
     /// Acquires all keys with `lock_all`, then holds each guard independently.
     async fn lock_all_round(&self) {
         let (sim, rng) = (&self.sim, &self.sim.rng);
-        let ttl = sim.plan.ttl(rng);
-        let request = self.client().manager().lock_all(sim.plan.keys.iter().cloned()).ttl(ttl);
+        let ttl = sim.plan.request_ttl(rng);
+        let request =
+            with_ttl!(self.client().manager().lock_all(sim.plan.keys.iter().cloned()), ttl);
         self.log(format_args!("lock_all, ttl {ttl:?}"));
         let started = now();
         let cancel_after = if rng.chance(25) { rng.millis(0..120) } else { FOREVER };

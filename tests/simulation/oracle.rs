@@ -432,7 +432,7 @@ impl Oracle {
         let renewal = Duration::from_millis(4 * self.plan.max_latency_ms);
         let has_time = initial_validity.is_none_or(|initial_validity| initial_validity >= renewal)
             && guard.ttl() >= 2 * renewal;
-        let is_renewed = has_time && guard.claim().schedule.config().is_some();
+        let is_renewed = has_time && guard.claim().schedule.mode().is_renewed();
         let is_avoidable = is_renewed
             && !self.plan.kind.has_faults()
             && !is_explicit_owner(owner.as_str())

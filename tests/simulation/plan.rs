@@ -287,6 +287,11 @@ impl Plan {
         }
     }
 
+    /// The TTL that a request sets. Some set none if the quarantine makes the default short enough to be renewed in a schedule.
+    pub(super) fn request_ttl(&self, rng: &SimRng) -> Option<Duration> {
+        (self.kind.quarantine().is_none() || rng.chance(60)).then(|| self.ttl(rng))
+    }
+
     /// How long a done mark is kept. Half of the marks outlast the schedule.
     pub(super) fn done_ttl(rng: &SimRng) -> Duration {
         if rng.chance(50) { rng.millis(600..3_000) } else { Duration::from_secs(3_600) }

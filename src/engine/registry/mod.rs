@@ -4,6 +4,7 @@
 //! no more commands will be sent for it: its release has finished, or it was forgotten. It is removed then, or earlier if
 //! a majority has confirmed its release and only retries to the other nodes remain; see [`release`].
 
+mod deferred_timers;
 mod other_guards;
 mod release;
 
@@ -19,7 +20,7 @@ use std::{
 
 use tokio::sync::{Notify, futures::Notified};
 
-use self::{other_guards::OwnerReleases, release::RetryQueue};
+use self::{deferred_timers::DeferredTimers, other_guards::OwnerReleases, release::RetryQueue};
 use super::{
     events::{emit_lost, take_orphaned_warning},
     queue::Queues,
@@ -47,7 +48,7 @@ pub(crate) struct Registry {
     is_closed: AtomicBool,
     /// Notified when `is_closed` is set.
     on_close: Notify,
-    /// Notified when a release retry or a loss is queued and, if `notify_on_settle` is set, when a claim is settled.
+    /// Notified when the background task has new work and, if `notify_on_settle` is set, when a claim is settled.
     changed: Notify,
 }
 
@@ -56,6 +57,7 @@ struct RegistryState {
     claims: ClaimIndex,
     retries: RetryQueue,
     owner_releases: OwnerReleases,
+    deferred_timers: Option<DeferredTimers>,
     /// The claims that were forgotten while the command that marks the lock as held was in flight. A connection keeps a
     /// claim alive until its command has an outcome, so a dead entry needs no waiting.
     pending_marks: Vec<Weak<Claim>>,
@@ -190,8 +192,8 @@ impl Registry {
         claims.iter().for_each(|claim| emit_lost(claim));
     }
 
-    /// Resolves when, after this call, a release retry or a loss is queued, or a claim is settled. The last counts only
-    /// after [`enable_settle_notifications`](Self::enable_settle_notifications).
+    /// Resolves when, after this call, a release retry or a loss is queued, deferred timers are due earlier, or a claim is
+    /// settled. The last counts only after [`enable_settle_notifications`](Self::enable_settle_notifications).
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }

@@ -29,7 +29,7 @@ use crate::{
         command::{Command, TouchMode},
         lease::{Lease, Status},
         reports::final_warning_at,
-        schedule::{Extension, RenewalMode, next_extension, renewal_due_at},
+        schedule::{Extension, next_extension, renewal_due_at},
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -154,7 +154,7 @@ impl Scheduler {
 
     /// Waits for the next batch of renewals, and reports the locks that expire in the meantime.
     ///
-    /// This is cancel safe.
+    /// This is cancel safe. It must be called again after [`Registry::changed`], which can make deferred timers due earlier.
     pub(super) async fn next(&mut self) -> Batch {
         loop {
             let now = clock::now();
@@ -185,6 +185,7 @@ impl Scheduler {
         let batch_start = may_start.then_some(self.backoff_until);
         batch_start
             .into_iter()
+            .chain(self.registry.deferred_due_at())
             .chain(self.renewal_timers.next_due())
             .chain(self.expiry_timers.next_due())
             .min()
@@ -210,6 +211,9 @@ impl Scheduler {
 
     /// Takes the locks for the next batch, if any are due and a batch may start.
     fn take_due_batch(&mut self, now: LeaseInstant) -> Option<Vec<PendingRenewal>> {
+        for claim in self.registry.take_deferred(now, MAX_LOCKS_PER_PASS) {
+            self.add(&claim);
+        }
         self.collect_due_locks(now);
         self.check_expiries(now);
         if self.batches_in_flight >= self.batch_limit || self.backoff_until > now {
@@ -462,7 +466,7 @@ fn report_final_warning(
             .last_renewal_failure()
             .map(|_| (final_warning, claim.id, TimerKind::FinalWarning));
     }
-    if claim.schedule.mode() != RenewalMode::Stopped
+    if claim.schedule.mode().is_renewed()
         && let Some(summary) = claim.reports.take_final_warning(now)
     {
         emit_failed(claim, summary, valid_until.saturating_duration_since(now));

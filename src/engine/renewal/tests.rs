@@ -426,7 +426,7 @@ async fn start_stop_cycles_do_not_accumulate_timers_or_messages() {
     let restart = |_: &u32| {
         claim.schedule.stop(claim.status());
         claim.schedule.start(claim.status());
-        claim.schedule.request_renewal_timer()
+        claim.schedule.request_renewal_timer().is_some()
     };
     for _ in 0..10 {
         assert_eq!((0..10).filter(restart).count(), 0, "the pending timer is reused");

@@ -5,6 +5,8 @@ mod batching;
 mod capped_interval;
 #[cfg(feature = "test-util")]
 mod healing;
+#[cfg(feature = "test-util")]
+mod implied;
 mod loss;
 #[cfg(feature = "test-util")]
 mod loss_reports;

@@ -14,11 +14,11 @@ fn manager() -> (LockManager, Faults) {
     (LockManager::single(node).ttl(secs(30)).build().unwrap(), faults)
 }
 
-fn paused_runtime() -> Runtime {
+pub(super) fn paused_runtime() -> Runtime {
     Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
 }
 
-async fn expiry(guard: &LockGuard) -> Instant {
+pub(super) async fn expiry(guard: &LockGuard) -> Instant {
     assert_eq!(timeout(secs(1_000), guard.lost()).await, Ok(LossReason::Expired));
     let expired_at = Instant::now();
     // Lets the background task report the loss.
@@ -27,7 +27,7 @@ async fn expiry(guard: &LockGuard) -> Instant {
 }
 
 /// The messages and causes of all warnings.
-fn warnings(trace: &Trace) -> Vec<String> {
+pub(super) fn warnings(trace: &Trace) -> Vec<String> {
     let events = trace.events().into_iter().filter(|event| event.level == "WARN");
     events
         .map(|event| format!("{}: {:?}", event.fields["message"], event.fields.get("cause")))

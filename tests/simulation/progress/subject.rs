@@ -8,6 +8,7 @@ use super::deployment::{Host, SETTLE_TIME};
 use crate::{
     LockGuard, LockSet, OwnerToken, Result, Retry,
     simulation::{
+        client::with_ttl,
         plan::{ELECTION, Role, SEMAPHORE},
         process::now,
         world::Sim,
@@ -53,6 +54,8 @@ pub(super) enum Wait {
 pub(super) enum Upkeep {
     AutoRenew,
     StartRenewal,
+    /// The request sets no TTL, so the manager's default must equal [`Request::ttl`].
+    Implied,
     /// The host calls `extend` itself, if at all.
     Extend,
 }
@@ -123,7 +126,8 @@ impl Subject {
 /// Applies the settings to a request of any type and sends it. The request types share no trait.
 macro_rules! send {
     ($request:expr, $settings:expr, $wait:expr) => {{
-        let request = $request.ttl($settings.ttl);
+        let ttl = ($settings.upkeep != Upkeep::Implied).then_some($settings.ttl);
+        let request = with_ttl!($request, ttl);
         let request =
             if $settings.upkeep == Upkeep::AutoRenew { request.auto_renew() } else { request };
         match $wait {

@@ -45,6 +45,8 @@ use crate::{
     simulation::{process::now, world::Sim},
 };
 
+/// The TTL of a manager that has neither a TTL nor a restart quarantine.
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest wait timeout of a rival's request.
 const MAX_WAIT_MS: u64 = 300;
@@ -65,7 +67,7 @@ struct Contest {
 }
 
 pub(super) async fn fail_minority(sim: Arc<Sim>) {
-    let (rng, request) = (&sim.rng, draw_request(&sim));
+    let (rng, request) = (&sim.rng, draw_request(&sim, DEFAULT_TTL));
     let contest = Contest::new(sim.clone(), request, None).await;
     let Some((holder, guard)) = contest.start().await else { return };
     if request.subject == Subject::ChosenOwner {
@@ -85,8 +87,8 @@ pub(super) async fn fail_minority(sim: Arc<Sim>) {
 }
 
 pub(super) async fn restart_in_turn(sim: Arc<Sim>) {
-    let (rng, request) = (&sim.rng, draw_request(&sim));
-    let quarantine = rng.chance(25).then_some(request.ttl);
+    let (rng, request) = (&sim.rng, draw_request(&sim, draw_ttl(&sim)));
+    let quarantine = (request.upkeep == Upkeep::Implied || rng.chance(25)).then_some(request.ttl);
     let contest = Contest::new(sim.clone(), request, quarantine).await;
     let deployment = &contest.deployment;
     let (order, size) = (deployment.shuffled_nodes(), deployment.minority_size());
@@ -150,13 +152,19 @@ pub(super) async fn fail_majority_after_short_extend(sim: Arc<Sim>) {
     contest.finish().await;
 }
 
-fn draw_request(sim: &Sim) -> Request {
+fn draw_request(sim: &Sim, default_ttl: Duration) -> Request {
     let subject = Subject::draw(sim);
     let upkeep = match subject {
         Subject::Leader => Upkeep::AutoRenew,
+        _ if sim.rng.chance(15) => Upkeep::Implied,
         _ => *sim.rng.pick(&[Upkeep::AutoRenew, Upkeep::StartRenewal, Upkeep::Extend]),
     };
-    Request { subject, ttl: sim.rng.millis(4_000..6_000), upkeep }
+    let ttl = if upkeep == Upkeep::Implied { default_ttl } else { draw_ttl(sim) };
+    Request { subject, ttl, upkeep }
+}
+
+fn draw_ttl(sim: &Sim) -> Duration {
+    sim.rng.millis(4_000..6_000)
 }
 
 fn percent(sim: &Sim) -> u32 {
@@ -167,7 +175,7 @@ impl Contest {
     async fn new(sim: Arc<Sim>, request: Request, quarantine: Option<Duration>) -> Arc<Self> {
         sim.trace.log("plan", format_args!("{request:?}, quarantine {quarantine:?}"));
         let deployment = Deployment::start(sim, |builder| {
-            let builder = builder.node_timeout(NODE_TIMEOUT).ttl(request.ttl);
+            let builder = builder.node_timeout(NODE_TIMEOUT);
             match quarantine {
                 Some(max_ttl) => builder.restart_quarantine(max_ttl),
                 None => builder,
