@@ -1,4 +1,4 @@
-//! `run_once`, its blocking version and `complete`: run work under a lock, then mark the key as done so that the work is
+//! `run_once`, `complete` and their blocking versions: run work under a lock, then mark the key as done so that the work is
 //! not repeated.
 
 use std::{future::ready, time::Duration};
@@ -297,6 +297,29 @@ impl LockGuard {
             }
             (release_result, _) => release_result,
         }
+    }
+
+    /// Blocking version of [`complete`](Self::complete). Must not be called from an async task.
+    ///
+    /// # Errors
+    ///
+    /// As [`complete`](Self::complete), and [`Error::Config`] inside an async task. In the latter case, the lock is released
+    /// in the background, without a mark.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlatch::LockManager;
+    /// let manager = LockManager::in_memory();
+    /// let guard = manager.lock("import:2026-11-27").blocking_try_acquire()?;
+    /// guard.blocking_complete(Duration::from_secs(86_400))?;
+    /// assert!(manager.blocking_inspect("import:2026-11-27")?.is_done());
+    /// # Ok::<(), redlatch::Error>(())
+    /// ```
+    pub fn blocking_complete(self, keep: Duration) -> Result<()> {
+        let engine = self.engine().clone();
+        engine.block_on("complete", self.complete(keep))
     }
 }
 

@@ -1,4 +1,4 @@
-//! `blocking_run_once`: a synchronous job that should succeed once.
+//! A synchronous job that should succeed once: `blocking_run_once`, and the blocking calls for its mark.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread::{current, scope};
@@ -24,6 +24,8 @@ everywhere_outside!(
     blocking_run_once_returns_lost_without_mark_if_manager_closes,
     blocking_run_once_fails_in_async_task_but_not_in_spawn_blocking,
     blocking_run_once_renews_beside_idle_runtime_with_dedicated_runtime,
+    blocking_calls_set_inspect_and_remove_mark,
+    blocking_calls_for_mark_fail_in_async_task,
 );
 
 /// A TTL that the work can outlast, and that leaves time for a renewal on a loaded machine.
@@ -143,4 +145,29 @@ fn blocking_run_once_renews_beside_idle_runtime_with_dedicated_runtime(fixture: 
     idle.block_on(with_timeout(manager.lock("first").run(async |_| ()))).unwrap();
     let outcome = manager.lock("k").ttl(SHORT_TTL).blocking_run_once(KEEP, outlast_ttl);
     assert_eq!(outcome.unwrap(), Once::Ran(1));
+}
+
+fn blocking_calls_set_inspect_and_remove_mark(fixture: Fixture) {
+    let manager = fixture.manager();
+    assert!(!manager.blocking_inspect("k").unwrap().is_held());
+    manager.lock("k").blocking_acquire().unwrap().blocking_complete(KEEP).unwrap();
+    assert!(manager.blocking_inspect("k").unwrap().is_done());
+    assert_done(&standby(&fixture));
+    assert!(manager.blocking_forget_marks("k").unwrap() > 0);
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
+}
+
+fn blocking_calls_for_mark_fail_in_async_task(fixture: Fixture) {
+    let manager = fixture.manager();
+    let guard = manager.lock("k").blocking_acquire().unwrap();
+    runtime().block_on(async {
+        for (error, method) in [
+            (manager.blocking_inspect("k").unwrap_err(), "await `inspect`"),
+            (manager.blocking_forget_marks("k").unwrap_err(), "await `forget_marks`"),
+            (guard.blocking_complete(KEEP).unwrap_err(), "await `complete`"),
+        ] {
+            assert!(error.is_config() && error.to_string().contains(method), "{error}");
+        }
+    });
+    assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
