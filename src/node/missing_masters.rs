@@ -12,7 +12,13 @@ use std::collections::BTreeSet;
 
 use redis::{Value, cmd};
 
-use crate::{connection::ManagedConnection, protocol::error::Failure};
+use crate::{
+    connection::ManagedConnection,
+    protocol::{
+        cluster_slots::{self, SlotRange},
+        error::Failure,
+    },
+};
 
 /// How `CLUSTER SLOTS` shows a host that is not known.
 const UNKNOWN_HOSTS: [&str; 2] = ["", "?"];
@@ -85,20 +91,14 @@ async fn fetch_slots(
     Ok((reply, masters))
 }
 
-/// Returns the `host:port` of each master in a reply to `CLUSTER SLOTS`. An empty reply, as from a server that has left the
-/// cluster, counts as unreadable.
+/// Returns the `host:port` of each master in a reply to `CLUSTER SLOTS`.
 fn parse_addresses(reply: &Value) -> Option<BTreeSet<String>> {
-    reply.as_sequence().filter(|ranges| !ranges.is_empty())?.iter().map(master_of_range).collect()
+    Some(cluster_slots::parse_complete(reply)?.iter().map(master_of_range).collect())
 }
 
-fn master_of_range(range: &Value) -> Option<String> {
-    match range.as_sequence()?.get(2)?.as_sequence()? {
-        [Value::BulkString(host), Value::Int(port), ..] => {
-            Some(format!("{}:{port}", String::from_utf8_lossy(host)))
-        }
-        [Value::Nil, Value::Int(port), ..] => Some(format!(":{port}")),
-        _ => None,
-    }
+fn master_of_range(range: &SlotRange<'_>) -> String {
+    let (host, port) = range.master.address();
+    format!("{host}:{port}")
 }
 
 /// If `prefix` has a hash tag, so that all its keys share a slot, returns the master of that slot.
@@ -108,12 +108,10 @@ fn master_of_prefix(slots: &Value, prefix: &str) -> Option<String> {
 
     let slot = Slot::for_key(crate::types::key::hash_tag(prefix)?);
     // redis-rs does not expose the number of a slot.
-    let number = i64::from((0..=u16::MAX).find(|number| Slot::new(*number) == Some(slot))?);
-    let has_slot = |range: &&Value| match range.as_sequence() {
-        Some([Value::Int(first), Value::Int(last), ..]) => (*first..=*last).contains(&number),
-        _ => false,
-    };
-    master_of_range(slots.as_sequence()?.iter().find(has_slot)?)
+    let number = (0..=u16::MAX).find(|number| Slot::new(*number) == Some(slot))?;
+    let range =
+        cluster_slots::parse(slots).flatten().find(|range| range.slots.contains(&number))?;
+    Some(master_of_range(&range))
 }
 
 #[cfg(not(feature = "cluster"))]

@@ -4,6 +4,7 @@
 //! The *fence* of a lock is a second key that holds its fencing counter; an unfenced lock has none. A *notice* is the
 //! pub/sub message that announces a release to waiters.
 
+pub(crate) mod cluster_slots;
 pub(crate) mod decode;
 pub(crate) mod error;
 pub(crate) mod message;

@@ -17,7 +17,12 @@ use redis::{RedisError, Value, make_extension_error};
 use tokio::time::Instant;
 
 use super::{standalone::Address, url};
-use crate::{logging, protocol::error::NOT_A_MEMBER, rt::lock, targets};
+use crate::{
+    logging,
+    protocol::{cluster_slots, error::NOT_A_MEMBER},
+    rt::lock,
+    targets,
+};
 
 /// For how long a rejection is reported. redis-rs may not connect to that address again until a key needs it, and the right
 /// server may have returned by then.
@@ -46,15 +51,6 @@ struct Topology {
     ids: HashSet<Vec<u8>>,
     addresses: HashSet<Address>,
     masters: HashSet<Address>,
-}
-
-/// One server of a slot range.
-struct ListedServer<'a> {
-    /// Empty if none is announced.
-    host: &'a [u8],
-    port: u16,
-    id: Option<&'a [u8]>,
-    is_master: bool,
 }
 
 impl Members {
@@ -151,13 +147,12 @@ impl Rejection {
 impl Topology {
     fn parse(slots: &Value) -> Self {
         let mut topology = Self::default();
-        for server in listed_servers(slots) {
-            let address = (String::from_utf8_lossy(server.host).into_owned(), server.port);
-            if server.is_master {
-                topology.masters.insert(address.clone());
+        for range in cluster_slots::parse(slots).flatten() {
+            topology.masters.insert(range.master.address());
+            for server in range.servers() {
+                topology.addresses.insert(server.address());
+                topology.ids.extend(server.id.map(<[u8]>::to_vec));
             }
-            topology.addresses.insert(address);
-            topology.ids.extend(server.id.map(<[u8]>::to_vec));
         }
         // A Dragonfly replica reports an empty ID for its master.
         if topology.ids.contains(&[][..]) {
@@ -175,19 +170,9 @@ impl Topology {
     }
 }
 
-/// Returns the servers of each range in a reply to `CLUSTER SLOTS`. Skips everything else, so that an error lists no server.
-fn listed_servers(slots: &Value) -> impl Iterator<Item = ListedServer<'_>> {
-    let ranges = slots.as_sequence().unwrap_or_default().iter().filter_map(Value::as_sequence);
-    let servers = ranges.flat_map(|range| range.iter().filter_map(Value::as_sequence).enumerate());
-    servers.filter_map(|(position, fields)| {
-        let bytes = |index: usize| match fields.get(index) {
-            Some(Value::BulkString(bytes)) => Some(&**bytes),
-            _ => None,
-        };
-        let Value::Int(port) = fields.get(1)? else { return None };
-        let (host, port) = (bytes(0).unwrap_or_default(), u16::try_from(*port).ok()?);
-        Some(ListedServer { host, port, id: bytes(2), is_master: position == 0 })
-    })
+/// Returns the servers of each readable range in a reply to `CLUSTER SLOTS`.
+fn listed_servers(slots: &Value) -> impl Iterator<Item = cluster_slots::Server<'_>> {
+    cluster_slots::parse(slots).flatten().flat_map(|range| range.servers())
 }
 
 #[cfg(test)]
