@@ -13,7 +13,7 @@ use crate::{
     connection::{ManagedConnection, quarantine::parse_run_id},
     error::NodeError,
     protocol::{
-        error::{self, Failure, NOT_A_MEMBER, TurnKeyError},
+        error::{self, Failure, TurnKeyError},
         script::CHECK_ACL,
     },
     rt::clock::wall_micros,
@@ -67,7 +67,7 @@ impl InfoRequest<'_> {
             if node_info.missing_masters.is_some() {
                 let error = connection.query_at(None, cmd("PING")).await.err();
                 node_info.rejected_masters =
-                    error.map(|it| it.to_string()).filter(|text| text.contains(NOT_A_MEMBER));
+                    error.filter(Failure::is_rejected_server).map(|it| it.to_string());
             }
             for server in node_info.servers.iter_mut().filter(|server| server.last_save_failed) {
                 server.write_error = self.fetch_write_error(connection, server).await;

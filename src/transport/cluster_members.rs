@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::{standalone::Address, url};
 use crate::{
     logging,
-    protocol::{cluster_slots, error::NOT_A_MEMBER},
+    protocol::{cluster_slots, error::describe_rejected_server},
     rt::lock,
     targets,
 };
@@ -82,7 +82,7 @@ impl Members {
     /// description.
     pub(super) fn reject(&self, address: &Address, reason: &str) -> String {
         let server = url::host_and_port(&address.0, address.1);
-        let description = format!("{server} {NOT_A_MEMBER}, and is not used: {reason}");
+        let description = describe_rejected_server(&server, reason);
         let expires_at = Instant::now() + REJECTION_LIFETIME;
         let rejection = Rejection { description: description.clone(), expires_at };
         let mut state = lock(&self.0);
@@ -250,6 +250,7 @@ mod tests {
         for error in [members.check_masters().unwrap_err(), members.explain(moved("a:1"))] {
             let failure = Failure::from(error);
             assert_eq!(failure.to_string(), description);
+            assert!(failure.is_rejected_server());
             assert!(!failure.is_permanent() && !failure.breaks_connection());
         }
         assert_eq!(members.explain(moved("a:1")).code(), Some("MOVED"));
