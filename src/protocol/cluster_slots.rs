@@ -43,6 +43,11 @@ pub(crate) fn parse_complete(reply: &Value) -> Option<Vec<SlotRange<'_>>> {
     parse(reply).collect::<Result<Vec<_>, _>>().ok().filter(|ranges| !ranges.is_empty())
 }
 
+/// Whether an announced `host` is empty, null or a wildcard. redis-rs then uses the host to which it sent the query.
+pub(crate) fn is_unspecified_host(host: &str) -> bool {
+    matches!(host, "" | "0.0.0.0" | "::")
+}
+
 impl<'a> SlotRange<'a> {
     fn parse(entry: &'a Value) -> Option<Self> {
         let [first, last, master, replicas @ ..] = entry.as_sequence()? else { return None };

@@ -4,6 +4,10 @@
 //! a seed. The reply to a check never sets it. Otherwise the nearest seed would define the cluster, and a cluster that was rebuilt
 //! with new node IDs would be rejected permanently.
 //!
+//! A seed that the known topology does not announce is admitted with any IDs, if it lists a server. redis-rs returns to it when it
+//! has lost all other sockets, as after a managed service has replaced every server. It gets no lock command until the
+//! topology announces it, and a new connection would trust it too.
+//!
 //! redis-rs discards the error of a failed connect, and returns the `MOVED` of a later try instead. So rejections are recorded here,
 //! and added to the errors that callers get.
 
@@ -30,7 +34,11 @@ const REJECTION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The known topology of one cluster connection, and its recent rejections.
 #[derive(Default)]
-pub(crate) struct Members(Mutex<State>);
+pub(crate) struct Members {
+    /// The addresses in the URL.
+    seeds: Vec<Address>,
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -54,8 +62,12 @@ struct Topology {
 }
 
 impl Members {
+    pub(super) fn new(seeds: Vec<Address>) -> Self {
+        Self { seeds, state: Mutex::default() }
+    }
+
     pub(super) fn is_known(&self) -> bool {
-        lock(&self.0).known.is_some()
+        lock(&self.state).known.is_some()
     }
 
     /// Makes `slots` the known topology, even if all its IDs are new. Returns `false` instead if it lists no server.
@@ -63,15 +75,18 @@ impl Members {
         let topology = Topology::parse(slots);
         let has_servers = !topology.addresses.is_empty();
         if has_servers {
-            lock(&self.0).known = Some(topology);
+            lock(&self.state).known = Some(topology);
         }
         has_servers
     }
 
     /// Whether the server at `address`, which replied with `slots`, belongs to the cluster. If so, forgets its rejection.
     pub(super) fn admit(&self, address: &Address, slots: &Value) -> bool {
-        let mut state = lock(&self.0);
-        let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(slots));
+        let mut state = lock(&self.state);
+        let is_member = state.known.as_ref().is_some_and(|known| {
+            let is_only_seed = || self.seeds.contains(address) && !known.announces(address);
+            known.overlaps(slots) || is_only_seed() && listed_servers(slots).next().is_some()
+        });
         if is_member {
             state.rejections.remove(address);
         }
@@ -85,7 +100,7 @@ impl Members {
         let description = describe_rejected_server(&server, reason);
         let expires_at = Instant::now() + REJECTION_LIFETIME;
         let rejection = Rejection { description: description.clone(), expires_at };
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.rejections.retain(|_, rejection| rejection.is_current());
         let is_new = state.rejections.insert(address.clone(), rejection).is_none();
         drop(state);
@@ -106,7 +121,7 @@ impl Members {
         let describe = || {
             let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
             let target = (host.to_owned(), port.parse().ok()?);
-            let description = lock(&self.0).rejection_of(&target)?.to_owned();
+            let description = lock(&self.state).rejection_of(&target)?.to_owned();
             Some(make_extension_error(error.code()?.to_owned(), Some(description)))
         };
         describe().unwrap_or(error)
@@ -114,7 +129,7 @@ impl Members {
 
     /// Fails with the descriptions of the known masters that were rejected, if there are any.
     pub(super) fn check_masters(&self) -> Result<(), RedisError> {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         let masters = state.known.iter().flat_map(|known| &known.masters);
         let mut descriptions: Vec<_> = masters.filter_map(|it| state.rejection_of(it)).collect();
         if descriptions.is_empty() {
@@ -128,12 +143,11 @@ impl Members {
 
 impl State {
     /// Describes the current rejection of the server that announces this address, if there is one.
-    fn rejection_of(&self, (host, port): &Address) -> Option<&str> {
-        let (_, rejection) = self.rejections.iter().find(|(rejected, rejection)| {
-            rejection.is_current()
-                && rejected.1 == *port
-                && (rejected.0 == *host || host.is_empty())
-        })?;
+    fn rejection_of(&self, announced: &Address) -> Option<&str> {
+        let (_, rejection) = self
+            .rejections
+            .iter()
+            .find(|(rejected, rejection)| rejection.is_current() && covers(announced, rejected))?;
         Some(&rejection.description)
     }
 }
@@ -161,6 +175,10 @@ impl Topology {
         topology
     }
 
+    fn announces(&self, address: &Address) -> bool {
+        self.addresses.iter().any(|announced| covers(announced, address))
+    }
+
     /// Whether a server that replies with `slots` belongs to this cluster. Proxies may report no IDs, or different ones on each
     /// socket.
     fn overlaps(&self, slots: &Value) -> bool {
@@ -168,6 +186,12 @@ impl Topology {
             || listed_servers(slots).any(|server| server.id.is_some_and(|id| self.ids.contains(id)))
             || self.addresses == Self::parse(slots).addresses
     }
+}
+
+/// Whether redis-rs may connect to `address` for a server that is `announced` like this.
+fn covers(announced: &Address, address: &Address) -> bool {
+    let (host, port) = announced;
+    *port == address.1 && (*host == address.0 || cluster_slots::is_unspecified_host(host))
 }
 
 /// Returns the servers of each readable range in a reply to `CLUSTER SLOTS`.
@@ -201,7 +225,7 @@ mod tests {
     }
 
     fn members(known: &[Server<'_>]) -> Members {
-        let members = Members::default();
+        let members = Members::new(vec![address("seed", 1)]);
         assert!(members.update(&slots(&[known])));
         members
     }
@@ -224,6 +248,18 @@ mod tests {
         // The first check has not made `C` known.
         assert!(!admits(slots(&[&[("a", 1, Some("C"))]])));
         assert!(!admits(slots(&[])));
+    }
+
+    #[test]
+    fn seed_with_new_ids_is_admitted_only_if_it_is_not_announced() {
+        let (seed, other_cluster) = (address("seed", 1), slots(&[&[("c", 1, Some("C"))]]));
+        for host in ["seed", "", "0.0.0.0", "::"] {
+            let replica_on = |port| members(&[("a", 1, Some("A")), (host, port, Some("B"))]);
+            assert!(!replica_on(1).admit(&seed, &other_cluster), "{host:?}");
+            assert!(replica_on(2).admit(&seed, &other_cluster), "{host:?}");
+            assert!(!replica_on(2).admit(&seed, &slots(&[])), "{host:?}");
+            assert!(!replica_on(2).admit(&address("c", 1), &other_cluster), "{host:?}");
+        }
     }
 
     #[test]

@@ -3,12 +3,13 @@
 use std::thread;
 
 use redlatch::deadpool_redis::redis::{self, Value};
-use redlatch::{Error, LockManager, Node};
+use redlatch::{Error, LockManager, Node, Once};
 
 use crate::cluster_fixture::{Cluster, lists_as_master, node_id, wait_until};
 use crate::proxied_cluster::{ProxiedCluster, close_sockets};
 use crate::support::{
-    LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, eventually, secs, with_timeout,
+    LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, all_error_text, eventually, secs,
+    with_timeout,
 };
 
 /// A key on the second of three masters, which the managers do not have as a seed.
@@ -89,15 +90,48 @@ async fn connect_names_other_redis_at_only_announced_address() {
     assert!(error.to_string().contains(&format!("{} {NOT_A_MEMBER}", other.name())), "{error}");
 }
 
+/// The maintenance of a managed service leaves only the address in the URL.
 #[tokio::test]
-async fn cluster_rebuilt_at_other_addresses_is_used() {
+async fn first_call_succeeds_after_every_server_was_replaced() {
     let [old, new] = [Cluster::with_masters(3), Cluster::with_masters(3)];
     let seed = Proxy::start(&old.servers[0]);
-    let manager = manager_with_seed(&seed);
-    with_timeout(manager.lock(KEY).acquire()).await.unwrap().forget();
+    let managers = [(); 4].map(|()| manager_with_seed(&seed));
+    for manager in &managers {
+        with_timeout(manager.lock(KEY).run(async |_| ())).await.unwrap();
+    }
     seed.set_upstream(&new.servers[0]);
     old.servers.iter().for_each(Server::kill);
-    eventually("the lock is granted", async || manager.lock(KEY).try_acquire().await.is_ok()).await;
+    let job = managers[0].lock("job").run_once(LONG_TTL, async |_| Ok::<_, ()>(()));
+    assert_eq!(with_timeout(job).await.unwrap(), Once::Ran(()));
+    let _guard = with_timeout(managers[1].lock(KEY).try_acquire()).await.unwrap();
+    assert!(with_timeout(managers[2].inspect(KEY)).await.unwrap().is_held());
+    assert!(with_timeout(managers[3].list("*", 10)).await.unwrap().contains_key(KEY));
+}
+
+/// Without an announced host, locks go to the URL's host.
+#[tokio::test]
+async fn other_cluster_at_announced_address_is_rejected_although_url_lists_it() {
+    for is_host_announced in [true, false] {
+        let (proxied, other) = (ProxiedCluster::start(3, 0), Cluster::with_masters(1));
+        if !is_host_announced {
+            if other.servers[0].skip_if_unsupported("a cluster that announces no host", (7, 0)) {
+                return;
+            }
+            proxied.cluster.configure("cluster-preferred-endpoint-type", "unknown-endpoint");
+        }
+        let manager = LockManager::single(proxied.node()).node_timeout(secs(10)).build().unwrap();
+        with_timeout(manager.inspect(KEY)).await.unwrap();
+        replace_master(&proxied, &other.servers[0]);
+        // The routine query of the masters finds the closed socket, and redis-rs opens another.
+        advance_clock(MAX_WAIT).await;
+        eventually("the manager has reconnected", async || other.servers[0].calls("ping") > 0)
+            .await;
+        eventually("the server is rejected", async || {
+            let health = manager.ping().await;
+            health[0].round_trip().is_err_and(|error| all_error_text(error).contains(NOT_A_MEMBER))
+        })
+        .await;
+    }
 }
 
 #[tokio::test]
@@ -183,7 +217,7 @@ fn new_manager(proxied: &ProxiedCluster) -> LockManager {
     manager_with_seed(&proxied.proxies[0])
 }
 
-fn manager_with_seed(seed: &Proxy) -> LockManager {
+pub(crate) fn manager_with_seed(seed: &Proxy) -> LockManager {
     let builder = LockManager::single(Node::cluster([seed.url()]).unwrap());
     builder.node_timeout(secs(10)).release_timeout(secs(10)).ttl(LONG_TTL).build().unwrap()
 }
