@@ -61,7 +61,7 @@ impl InfoRequest<'_> {
         let mut node_info = self.parse_replies(acl, replies, sent_at_micros, wall_micros());
         node_info.turn_key_error = turn_key_error;
         if is_cluster {
-            let replied = node_info.servers.iter().filter_map(|server| server.address.as_deref());
+            let replied = node_info.servers.iter().filter_map(|server| server.address.clone());
             node_info.missing_masters =
                 missing_masters::fetch(connection, &replied.collect()).await;
             if node_info.missing_masters.is_some() {

@@ -15,7 +15,7 @@ use redis::{Cmd, FromRedisValue, RedisError, Value, cmd, from_redis_value};
 use super::{
     info::is_key_error,
     memory::Store,
-    missing_masters::{self, Comparison},
+    missing_masters::{Comparison, Masters},
 };
 use crate::{
     connection::ManagedConnection,
@@ -51,18 +51,11 @@ impl Search<'_> {
         &self,
         connection: &ManagedConnection,
     ) -> Result<BTreeSet<String>, NodeError> {
-        let mut result = self.scan_servers(connection, Comparison::Addresses).await;
-        // redis-rs finds a new or restarted master only through a key. Replacing the manager's connection would disturb its
-        // locks, so the search is repeated on another.
-        if matches!(result, Err(Failure::MissingMasters(_))) {
-            let temporary = connection.new_to_same_node(self.settings);
-            temporary.connect().await;
-            let repeated = self.scan_servers(&temporary, Comparison::Counts).await;
-            // Other failures do not name the master.
-            if matches!(repeated, Ok(_) | Err(Failure::MissingMasters(_))) {
-                result = repeated;
-            }
-        }
+        let result = if connection.is_cluster() {
+            self.scan_cluster(connection).await
+        } else {
+            self.scan_servers(connection, vec![None]).await
+        };
         result.map_err(|failure| connection.error(failure))
     }
 
@@ -70,14 +63,73 @@ impl Search<'_> {
         &self.settings.key_prefix
     }
 
+    async fn scan_cluster(
+        &self,
+        connection: &ManagedConnection,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let connected = connected_masters(connection).await?;
+        let failure = match self.check_masters(connection, &connected, Comparison::Addresses).await
+        {
+            Ok(_) => {
+                return self
+                    .scan_servers(connection, connected.into_iter().map(Some).collect())
+                    .await;
+            }
+            // The reply is unexpected if every connected server has left the cluster.
+            Err(failure @ (Failure::MissingMasters(_) | Failure::UnexpectedReply)) => failure,
+            Err(failure) => return Err(failure),
+        };
+        self.repeat_scan(connection, &connected).await.map_err(|repeated| match repeated {
+            Failure::MissingMasters(_) => repeated,
+            // Other failures do not name the master.
+            _ => Failure::Hinted(
+                failure.into(),
+                format!("a new connection failed too: {repeated}").into(),
+            ),
+        })
+    }
+
+    /// Searches on a temporary connection, because `outdated` has only the `connected` masters. Replacing `outdated` would disturb
+    /// its locks, and a second connection that was kept would go out of date too.
+    async fn repeat_scan(
+        &self,
+        outdated: &ManagedConnection,
+        connected: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let temporary = outdated.new_to_same_node(self.settings);
+        temporary.connect().await;
+        let reached = connected_masters(&temporary).await?;
+        let masters = self.check_masters(&temporary, &reached, Comparison::Counts).await?;
+        // redis-rs finds a new or restarted master only through a key. After these reads, the next search needs no second connection.
+        let keys = masters.keys_on_missing(self.prefix(), connected);
+        let reads: Vec<_> = keys.iter().map(|key| read_first_bytes(key, 1)).collect();
+        if !reads.is_empty() {
+            let _ignored = outdated.query(&reads).await;
+        }
+        self.scan_servers(&temporary, reached.into_iter().map(Some).collect()).await
+    }
+
+    /// Returns the cluster's masters. Fails if one that may have keys with the prefix is not `connected`.
+    async fn check_masters(
+        &self,
+        connection: &ManagedConnection,
+        connected: &BTreeSet<String>,
+        comparison: Comparison,
+    ) -> Result<Masters, Failure> {
+        let masters = Masters::fetch(connection, connected).await?;
+        masters.check_prefix(self.prefix(), connected, comparison)?;
+        Ok(masters)
+    }
+
+    /// Scans these masters of a cluster. For any other node, `servers` is a single `None`.
     async fn scan_servers(
         &self,
         connection: &ManagedConnection,
-        comparison: Comparison,
+        servers: Vec<Option<String>>,
     ) -> Result<BTreeSet<String>, Failure> {
         let pattern = self.full_pattern();
         let mut found_keys = BTreeSet::new();
-        for server in server_addresses(connection, self.prefix(), comparison).await? {
+        for server in servers {
             let mut cursor = 0;
             while found_keys.len() < self.limit {
                 let mut scan = cmd("SCAN").arg(cursor).arg("MATCH").arg(&pattern).take();
@@ -102,9 +154,6 @@ impl Search<'_> {
         names: Vec<Vec<u8>>,
     ) -> Result<Vec<String>, Failure> {
         let keys: Vec<_> = names.into_iter().filter_map(|name| self.parse_key(name)).collect();
-        let read_first_bytes = |name: &str, length: usize| -> Cmd {
-            cmd("GETRANGE").arg(name).arg(0).arg(length - 1).take()
-        };
         let reads: Vec<_> = keys
             .iter()
             .flat_map(|key| {
@@ -166,25 +215,17 @@ impl Search<'_> {
     }
 }
 
-/// Returns the addresses of a cluster's masters, or a single `None` for any other node. Fails if a master is missing that
-/// may have keys with `prefix`.
-async fn server_addresses(
-    connection: &ManagedConnection,
-    prefix: &str,
-    comparison: Comparison,
-) -> Result<Vec<Option<String>>, Failure> {
-    if !connection.is_cluster() {
-        return Ok(vec![None]);
-    }
+fn read_first_bytes(name: &str, length: usize) -> Cmd {
+    cmd("GETRANGE").arg(name).arg(0).arg(length - 1).take()
+}
+
+/// Returns the addresses of the servers that redis-rs is connected to, and takes for the cluster's masters.
+async fn connected_masters(connection: &ManagedConnection) -> Result<BTreeSet<String>, Failure> {
     let replies = connection.query(&[cmd("INFO").arg("server").take()]).await?.pop();
     let Value::Map(infos) = replies.unwrap_or(Err(Failure::UnexpectedReply))? else {
         return Err(Failure::UnexpectedReply);
     };
-    let addresses: Vec<String> =
-        infos.into_iter().map(|(address, _)| decode_reply(address)).collect::<Result<_, _>>()?;
-    let replied = addresses.iter().map(String::as_str).collect();
-    missing_masters::check_prefix(connection, &replied, prefix, comparison).await?;
-    Ok(addresses.into_iter().map(Some).collect())
+    infos.into_iter().map(|(address, _)| decode_reply(address)).collect()
 }
 
 /// Whether a read failed because the user may not access the key, or the key has moved or changed type since the scan.

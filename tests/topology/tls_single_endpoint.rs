@@ -106,6 +106,19 @@ async fn locks_work_on_all_shards_with_certificate_for_name_only() {
     assert_notice_hands_over(&holding, &waiting, &service.cluster.servers).await;
 }
 
+/// redis-rs reports the replies under the announced addresses, and not under those of the address map.
+#[tokio::test]
+async fn list_finds_all_masters_without_second_connection() {
+    let Some(service) = Service::start(2, &[NAME, NAME]) else { return };
+    let manager = manager(service.node());
+    for key in KEYS {
+        with_timeout(manager.lock(key).acquire()).await.unwrap().forget();
+    }
+    let accepted = service.proxies[0].accepted();
+    assert_eq!(with_timeout(manager.list("*", 10)).await.unwrap().len(), KEYS.len());
+    assert_eq!(service.proxies[0].accepted(), accepted);
+}
+
 #[tokio::test]
 async fn rejected_servers_are_named_by_their_announced_address() {
     let Some(service) = Service::start(2, &[NAME, NAME, NAME]) else { return };
