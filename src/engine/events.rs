@@ -20,7 +20,8 @@ use crate::{
 /// The logged cause if a lock expired after the caller stopped its renewal.
 const CAUSE_STOPPED: &str = "its renewal was stopped by `stop_renewal`";
 /// The logged cause if a lock expired after an extend had ended its implied renewal.
-const CAUSE_EXTENDED: &str = "its renewal was ended by `extend`; to keep it on, use `auto_renew`";
+const CAUSE_EXTENDED: &str =
+    "its implied renewal was ended by `extend`, and it was not extended in time";
 /// The logged cause if a lock expired while its renewal was pending.
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// The logged cause if a lock expired before its renewal began.

@@ -2,6 +2,7 @@
 
 use std::{slice::from_ref, time::Duration};
 
+use futures_util::FutureExt;
 use tokio::time::sleep;
 
 use super::{
@@ -251,5 +252,18 @@ async fn close_waits_for_held_mark_on_majority_up_to_release_timeout() {
         let started = tokio::time::Instant::now();
         assert_eq!(manager.close().await, 0);
         assert_eq!(started.elapsed(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_first_of_several_short_holds_wakes_background_task() {
+    let fixture = Fixture::new(1);
+    for is_first in [true, false, false] {
+        let changed = fixture.engine.registry.changed();
+        let guard = fixture.manager.lock("k").await.unwrap();
+        sleep(SECOND).await;
+        assert!(guard.claim().schedule.is_timer_requested(), "the task has not received the lock");
+        guard.release().await.unwrap();
+        assert_eq!(changed.now_or_never().is_some(), is_first);
     }
 }

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use redlatch::{Faults, LockGuard, LockManager, LossReason, Node, OwnerToken};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Builder;
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use super::start_stop::{expiry, paused_runtime, warnings};
@@ -48,7 +48,7 @@ async fn lock_each_kind(manager: &LockManager) -> Vec<LockGuard> {
 async fn assert_expires_after(ttl: Duration, guard: &LockGuard) {
     let started = Instant::now();
     let elapsed = expiry(guard).await - started;
-    assert!(elapsed <= ttl && elapsed > ttl - secs(1), "{}: {elapsed:?}", guard.key());
+    assert!(elapsed <= ttl && elapsed + secs(1) > ttl, "{}: {elapsed:?}", guard.key());
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,19 +320,6 @@ async fn short_hold_sends_only_acquire_and_release() {
     }
     let commands = monitor.commands();
     assert_eq!(commands.iter().filter(|line| line.contains("\"k\"")).count(), 40, "{commands:?}");
-}
-
-/// Each wake-up of the background task spawns one task, and none of them runs before this test yields.
-#[tokio::test(start_paused = true)]
-async fn short_holds_wake_background_task_once() {
-    let (manager, _) = manager();
-    manager.lock("k").ttl(DEFAULT_TTL).await.unwrap().release().await.unwrap();
-    let task_count = || Handle::current().metrics().num_alive_tasks();
-    let before = task_count();
-    for _ in 0..20 {
-        manager.lock("k").await.unwrap().release().await.unwrap();
-    }
-    assert_eq!(task_count() - before, 1);
 }
 
 #[test]
