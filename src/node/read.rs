@@ -100,10 +100,12 @@ impl Search<'_> {
         temporary.connect().await;
         let reached = connected_masters(&temporary).await?;
         let masters = self.check_masters(&temporary, &reached, Comparison::Counts).await?;
-        // redis-rs finds a new or restarted master only through a key. After these reads, the next search needs no second connection.
+        // redis-rs finds a new or restarted master only through a key, so after these reads, the next search usually needs no second
+        // connection. A server that has left the cluster replies with `CLUSTERDOWN`, which has `outdated` replaced after all.
         let keys = masters.keys_on_missing(self.prefix(), connected);
         let reads: Vec<_> = keys.iter().map(|key| read_first_bytes(key, 1)).collect();
-        if !reads.is_empty() {
+        // A redirect refreshes the slots, and locks would wait meanwhile for any master that is unreachable.
+        if !reads.is_empty() && masters.check_prefix("", &reached, Comparison::Counts).is_ok() {
             let _ignored = outdated.query(&reads).await;
         }
         self.scan_servers(&temporary, reached.into_iter().map(Some).collect()).await
@@ -219,7 +221,7 @@ fn read_first_bytes(name: &str, length: usize) -> Cmd {
     cmd("GETRANGE").arg(name).arg(0).arg(length - 1).take()
 }
 
-/// Returns the addresses of the servers that redis-rs is connected to, and takes for the cluster's masters.
+/// Returns the addresses of the masters in the slot map of redis-rs to which it is connected.
 async fn connected_masters(connection: &ManagedConnection) -> Result<BTreeSet<String>, Failure> {
     let replies = connection.query(&[cmd("INFO").arg("server").take()]).await?.pop();
     let Value::Map(infos) = replies.unwrap_or(Err(Failure::UnexpectedReply))? else {

@@ -4,9 +4,10 @@
 //! a seed. The reply to a check never sets it. Otherwise the nearest seed would define the cluster, and a cluster that was rebuilt
 //! with new node IDs would be rejected permanently.
 //!
-//! A seed that the known topology does not announce is admitted with any IDs, if it lists a server. redis-rs returns to it when it
-//! has lost all other sockets, as after a managed service has replaced every server. It gets no lock command until the
-//! topology announces it, and a new connection would trust it too.
+//! One kind of server is admitted with any IDs: a seed that lists a server, if the cluster has never announced its address on this
+//! connection, neither in a topology nor in a redirect. redis-rs connects to such an address only when it has lost all other sockets, as
+//! after a managed service has replaced every server, and a new connection would trust it too. The known topology alone would not
+//! do: it omits members that have crashed or have no slots, and another Redis can get their addresses.
 //!
 //! redis-rs discards the error of a failed connect, and returns the `MOVED` of a later try instead. So rejections are recorded here,
 //! and added to the errors that callers get.
@@ -34,14 +35,12 @@ const REJECTION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The known topology of one cluster connection, and its recent rejections.
 #[derive(Default)]
-pub(crate) struct Members {
-    /// The addresses in the URL.
-    seeds: Vec<Address>,
-    state: Mutex<State>,
-}
+pub(crate) struct Members(Mutex<State>);
 
 #[derive(Default)]
 struct State {
+    /// The addresses in the URL that the cluster has not announced so far.
+    unannounced_seeds: Vec<Address>,
     known: Option<Topology>,
     /// By announced address. If the cluster announces no host, redis-rs has filled one in.
     rejections: BTreeMap<Address, Rejection>,
@@ -63,11 +62,11 @@ struct Topology {
 
 impl Members {
     pub(super) fn new(seeds: Vec<Address>) -> Self {
-        Self { seeds, state: Mutex::default() }
+        Self(Mutex::new(State { unannounced_seeds: seeds, ..State::default() }))
     }
 
     pub(super) fn is_known(&self) -> bool {
-        lock(&self.state).known.is_some()
+        lock(&self.0).known.is_some()
     }
 
     /// Makes `slots` the known topology, even if all its IDs are new. Returns `false` instead if it lists no server.
@@ -75,18 +74,25 @@ impl Members {
         let topology = Topology::parse(slots);
         let has_servers = !topology.addresses.is_empty();
         if has_servers {
-            lock(&self.state).known = Some(topology);
+            let mut state = lock(&self.0);
+            topology.addresses.iter().for_each(|address| state.on_announced(address));
+            state.known = Some(topology);
         }
         has_servers
     }
 
+    /// Records the target of `error`, if it is a redirect.
+    pub(super) fn on_error(&self, error: &RedisError) {
+        if let Some(target) = redirect_target(error) {
+            lock(&self.0).on_announced(&target);
+        }
+    }
+
     /// Whether the server at `address`, which replied with `slots`, belongs to the cluster. If so, forgets its rejection.
     pub(super) fn admit(&self, address: &Address, slots: &Value) -> bool {
-        let mut state = lock(&self.state);
-        let is_member = state.known.as_ref().is_some_and(|known| {
-            let is_only_seed = || self.seeds.contains(address) && !known.announces(address);
-            known.overlaps(slots) || is_only_seed() && listed_servers(slots).next().is_some()
-        });
+        let mut state = lock(&self.0);
+        let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(slots))
+            || state.unannounced_seeds.contains(address) && listed_servers(slots).next().is_some();
         if is_member {
             state.rejections.remove(address);
         }
@@ -100,7 +106,7 @@ impl Members {
         let description = describe_rejected_server(&server, reason);
         let expires_at = Instant::now() + REJECTION_LIFETIME;
         let rejection = Rejection { description: description.clone(), expires_at };
-        let mut state = lock(&self.state);
+        let mut state = lock(&self.0);
         state.rejections.retain(|_, rejection| rejection.is_current());
         let is_new = state.rejections.insert(address.clone(), rejection).is_none();
         drop(state);
@@ -119,9 +125,8 @@ impl Members {
     /// `preflight` depend on it.
     pub(super) fn explain(&self, error: RedisError) -> RedisError {
         let describe = || {
-            let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
-            let target = (host.to_owned(), port.parse().ok()?);
-            let description = lock(&self.state).rejection_of(&target)?.to_owned();
+            let target = redirect_target(&error)?;
+            let description = lock(&self.0).rejection_of(&target)?.to_owned();
             Some(make_extension_error(error.code()?.to_owned(), Some(description)))
         };
         describe().unwrap_or(error)
@@ -129,7 +134,7 @@ impl Members {
 
     /// Fails with the descriptions of the known masters that were rejected, if there are any.
     pub(super) fn check_masters(&self) -> Result<(), RedisError> {
-        let state = lock(&self.state);
+        let state = lock(&self.0);
         let masters = state.known.iter().flat_map(|known| &known.masters);
         let mut descriptions: Vec<_> = masters.filter_map(|it| state.rejection_of(it)).collect();
         if descriptions.is_empty() {
@@ -142,6 +147,10 @@ impl Members {
 }
 
 impl State {
+    fn on_announced(&mut self, announced: &Address) {
+        self.unannounced_seeds.retain(|seed| !covers(announced, seed));
+    }
+
     /// Describes the current rejection of the server that announces this address, if there is one.
     fn rejection_of(&self, announced: &Address) -> Option<&str> {
         let (_, rejection) = self
@@ -175,10 +184,6 @@ impl Topology {
         topology
     }
 
-    fn announces(&self, address: &Address) -> bool {
-        self.addresses.iter().any(|announced| covers(announced, address))
-    }
-
     /// Whether a server that replies with `slots` belongs to this cluster. Proxies may report no IDs, or different ones on each
     /// socket.
     fn overlaps(&self, slots: &Value) -> bool {
@@ -186,6 +191,11 @@ impl Topology {
             || listed_servers(slots).any(|server| server.id.is_some_and(|id| self.ids.contains(id)))
             || self.addresses == Self::parse(slots).addresses
     }
+}
+
+fn redirect_target(error: &RedisError) -> Option<Address> {
+    let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
+    Some((host.to_owned(), port.parse().ok()?))
 }
 
 /// Whether redis-rs may connect to `address` for a server that is `announced` like this.
@@ -251,14 +261,21 @@ mod tests {
     }
 
     #[test]
-    fn seed_with_new_ids_is_admitted_only_if_it_is_not_announced() {
+    fn seed_with_new_ids_is_admitted_only_if_it_was_never_announced() {
         let (seed, other_cluster) = (address("seed", 1), slots(&[&[("c", 1, Some("C"))]]));
         for host in ["seed", "", "0.0.0.0", "::"] {
-            let replica_on = |port| members(&[("a", 1, Some("A")), (host, port, Some("B"))]);
-            assert!(!replica_on(1).admit(&seed, &other_cluster), "{host:?}");
-            assert!(replica_on(2).admit(&seed, &other_cluster), "{host:?}");
-            assert!(!replica_on(2).admit(&seed, &slots(&[])), "{host:?}");
-            assert!(!replica_on(2).admit(&address("c", 1), &other_cluster), "{host:?}");
+            let [announced, unannounced] =
+                [1, 2].map(|port| members(&[("a", 1, Some("A")), (host, port, Some("B"))]));
+            assert!(!announced.admit(&seed, &other_cluster), "{host:?}");
+            // The server at the seed's address has crashed.
+            assert!(announced.update(&slots(&[&[("a", 1, Some("A"))]])));
+            assert!(!announced.admit(&seed, &other_cluster), "{host:?}");
+
+            assert!(unannounced.admit(&seed, &other_cluster), "{host:?}");
+            assert!(!unannounced.admit(&seed, &slots(&[])));
+            assert!(!unannounced.admit(&address("c", 1), &other_cluster));
+            unannounced.on_error(&moved(&format!("{host}:1")));
+            assert!(!unannounced.admit(&seed, &other_cluster), "{host:?}");
         }
     }
 

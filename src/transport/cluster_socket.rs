@@ -105,7 +105,9 @@ impl CheckedSocket {
             }
         }
         let reply = self.socket.send_packed_command(cmd).await?;
-        if is_command(cmd, &["CLUSTER", "SLOTS"]) && members.update(&reply) {
+        if let Value::ServerError(error) = &reply {
+            members.on_error(&error.clone().into());
+        } else if is_command(cmd, &["CLUSTER", "SLOTS"]) && members.update(&reply) {
             is_admitted.store(true, Ordering::Relaxed);
         }
         Ok(reply)

@@ -108,6 +108,27 @@ async fn first_call_succeeds_after_every_server_was_replaced() {
     assert!(with_timeout(managers[3].list("*", 10)).await.unwrap().contains_key(KEY));
 }
 
+/// A master without slots is not announced, but the target of `ASK` while it imports one.
+#[tokio::test]
+async fn other_cluster_at_unannounced_address_of_url_grants_no_lock_after_redirect() {
+    let listener = Proxy::bind();
+    let port = listener.local_addr().unwrap().port().to_string();
+    let cluster = Cluster::with_args(1, &[vec![], vec!["--cluster-announce-port", &port]]);
+    let (seed, other) =
+        (Proxy::with_listener(listener, &cluster.servers[1]), Cluster::with_masters(1));
+    let node = Node::cluster([cluster.servers[0].url(), seed.url()]).unwrap();
+    let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
+    with_timeout(manager.inspect(KEY)).await.unwrap();
+    seed.set_upstream(&other.servers[0]);
+    seed.disconnect_all();
+    let _migration = cluster.start_migration(KEY);
+    for _ in 0..2 {
+        let error = try_held_lock(&manager).await;
+        assert!(error.to_string().contains(NOT_A_MEMBER), "{error}");
+    }
+    assert_eq!(other.servers[0].script_calls(), 0);
+}
+
 /// Without an announced host, locks go to the URL's host.
 #[tokio::test]
 async fn other_cluster_at_announced_address_is_rejected_although_url_lists_it() {
