@@ -3,19 +3,43 @@
 //! A lock's key is an ordinary Redis key. With a wrong key prefix, it is often the key of the data that the lock protects.
 
 use super::{LockStatus, NodeVote};
-use crate::types::{readers::ReaderList, token::OwnerToken};
-
-/// The end of a kept key in the form `<owner token>:released`, which is only read.
-pub const KEPT_SUFFIX: &str = ":released";
+use crate::types::value_form::{TokenForm, ValueForm};
 
 impl LockStatus {
     /// Whether there is evidence that the holder's value is a lock or a mark. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn has_lock_evidence(&self) -> bool {
-        let Some(holder) = &self.holder else { return false };
-        let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(&holder.value));
-        !self.readers.is_empty() || votes.any(NodeVote::has_lock_evidence)
+        !self.readers.is_empty() || self.holder_votes().any(NodeVote::has_lock_evidence)
+    }
+
+    /// Whether the holder's value has no expiry, and there is no evidence that it is a lock or a mark. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_be_data(&self) -> bool {
+        self.is_held() && self.expires_in().is_none() && !self.has_lock_evidence()
+    }
+
+    /// Whether the holder's value is a lock or a mark for which no node has an expiry. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_endless_lock(&self) -> bool {
+        self.readers.is_empty()
+            && self.has_lock_evidence()
+            && self.holder_votes().all(|vote| vote.expires_in().is_none())
+    }
+
+    /// Whether the holder's value is a kept or done mark, and does not merely begin like one. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_plausible_mark(&self) -> bool {
+        !self.may_be_data() && self.holder_votes().any(NodeVote::is_plausible_mark)
+    }
+
+    /// The votes that have the holder's value. A shared lock has none.
+    pub(super) fn holder_votes(&self) -> impl Iterator<Item = &NodeVote> {
+        let value = self.holder.as_ref().map(|holder| &holder.value);
+        self.votes.iter().filter(move |vote| value.is_some() && vote.value() == value)
     }
 }
 
@@ -24,37 +48,31 @@ impl NodeVote {
     #[doc(hidden)]
     #[must_use]
     pub fn has_lock_evidence(&self) -> bool {
+        use TokenForm::{HexDigits, HostAndPid, Named, Other, Uuid};
+        use ValueForm::{Marked, PartialReaders, Plain, Readers, Suffixed};
+
         let Some(value) = self.value() else { return self.is_shared() };
         let has_expiry = self.expires_in().is_some();
-        // Applications store UUIDs too.
-        let is_generated = is_generated_form(value) || value.is_uuid() && has_expiry;
-        is_generated
-            || self.fencing_token().is_some() && (has_expiry || marked_owner(value).is_some())
+        let has_counter = self.fencing_token().is_some();
+        match ValueForm::of(value) {
+            Readers | Suffixed | Marked(Named | Uuid | HostAndPid) | Plain(Named) => true,
+            Plain(Uuid | HostAndPid) => has_expiry,
+            Marked(HexDigits | Other) => has_counter,
+            PartialReaders | Plain(HexDigits | Other) => has_counter && has_expiry,
+        }
     }
-}
 
-/// Whether redlatch generates values of this form, or has done so. A bare UUID does not count.
-fn is_generated_form(value: &OwnerToken) -> bool {
-    let has_name =
-        |owner: &OwnerToken| owner.holder().is_some() || host_and_pid(owner.as_str()).is_some();
-    let kept_owner = || OwnerToken::new(value.as_str().strip_suffix(KEPT_SUFFIX)?).ok();
-    match marked_owner(value).or_else(kept_owner) {
-        Some(owner) => owner.is_uuid() || has_name(&owner),
-        None => has_name(value) || ReaderList::parse(value).is_some(),
+    /// Like [`LockStatus::may_be_data`], for this node. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_be_data(&self) -> bool {
+        self.value().is_some() && self.expires_in().is_none() && !self.has_lock_evidence()
     }
-}
 
-/// The owner token in a mark. A first byte of 1 alone is not a mark, because a bitmap can begin with it too.
-fn marked_owner(value: &OwnerToken) -> Option<OwnerToken> {
-    OwnerToken::new(value.as_str().strip_prefix(value.mark()?.prefix())?).ok()
-}
-
-/// Returns `<host>-<pid>` from an owner token in the form `<host>-<pid>-<random>`, which is only read.
-#[must_use]
-pub fn host_and_pid(token: &str) -> Option<&str> {
-    let (name, secret) = token.rsplit_once('-')?;
-    let (host, pid) = name.rsplit_once('-')?;
-    let is_number = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
-    let is_random = OwnerToken::from_stored(secret.as_bytes()).is_uuid();
-    (!host.is_empty() && is_number && is_random).then_some(name)
+    /// Like [`LockStatus::is_plausible_mark`], for this node. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_plausible_mark(&self) -> bool {
+        matches!(self.value().map(ValueForm::of), Some(ValueForm::Marked(_))) && !self.may_be_data()
+    }
 }

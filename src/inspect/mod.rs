@@ -29,6 +29,7 @@ use crate::{
         stamp::Stamp,
         token::{FencingToken, Mark, OwnerToken},
         validity::majority_size,
+        value_form::ValueForm,
     },
 };
 
@@ -233,14 +234,14 @@ impl LockStatus {
         self.holder.as_ref().and_then(Holder::taken_at)
     }
 
-    /// Whether the holder's auto-renewal is on schedule. `None` if the lock has no renewal or only an implied one, or if that is unknown.
-    /// Only for the CLI.
+    /// Whether the holder's auto-renewal is on schedule. `None` if the lock has no expiry, no renewal or only an implied one, or if
+    /// that is unknown. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn is_renewed(&self) -> Option<bool> {
         let holder = self.holder.as_ref().filter(|holder| holder.value.mark().is_none())?;
         let min_remaining = holder.stamp?.min_remaining?;
-        Some(holder.expires_in.is_none_or(|remaining| remaining >= min_remaining))
+        Some(holder.expires_in? >= min_remaining)
     }
 
     /// Whether another client wrote the key's value. The fencing counter, if there is one, is then that of an earlier
@@ -250,10 +251,8 @@ impl LockStatus {
     pub fn is_foreign(&self) -> bool {
         // A caller-supplied owner token can have any form, but its attempt is recorded beside the fencing counter.
         self.readers.is_empty()
-            && self.holder.as_ref().is_some_and(|Holder { value, .. }| {
-                let mut votes = self.votes.iter().filter(|vote| vote.value() == Some(value));
-                !value.is_own_format() && !votes.any(NodeVote::has_live_attempt)
-            })
+            && self.holder.as_ref().is_some_and(|holder| !ValueForm::of(&holder.value).is_own())
+            && !self.holder_votes().any(NodeVote::has_live_attempt)
     }
 
     /// Returns how many processes wait for the lock or watch it, if that is known. Only a status from

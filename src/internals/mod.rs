@@ -16,9 +16,9 @@ use crate::{
     inspect::{self, remove},
 };
 
-pub use crate::inspect::evidence::{KEPT_SUFFIX, host_and_pid};
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
+pub use crate::types::value_form::{KEPT_SUFFIX, host_and_pid};
 
 /// The tracing target of the events about nodes.
 pub const NODE_TARGET: &str = crate::targets::NODE;

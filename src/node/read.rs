@@ -26,6 +26,7 @@ use crate::{
         key::{FencingConfig, Key},
         settings::Settings,
         token::OwnerToken,
+        value_form::{TokenForm, ValueForm},
     },
 };
 
@@ -238,8 +239,13 @@ fn is_unreadable_key(failure: &Failure) -> bool {
 
 /// Whether `value` has the form of a generated owner token, with or without a mark, or of a list of readers.
 fn is_generated_owner_token(value: &[u8]) -> bool {
-    let value = OwnerToken::from_stored(value);
-    value.is_reader_list() || value.unmarked().unwrap_or(value).looks_generated()
+    match ValueForm::of(&OwnerToken::from_stored(value)) {
+        ValueForm::Readers | ValueForm::PartialReaders => true,
+        ValueForm::Marked(token) | ValueForm::Plain(token) => {
+            matches!(token, TokenForm::Named | TokenForm::Uuid | TokenForm::HexDigits)
+        }
+        ValueForm::Suffixed => false,
+    }
 }
 
 fn decode_reply<T: FromRedisValue>(reply: Value) -> Result<T, Failure> {

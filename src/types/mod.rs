@@ -12,6 +12,7 @@ pub(crate) mod stamp;
 pub(crate) mod ticket;
 pub(crate) mod token;
 pub(crate) mod validity;
+pub(crate) mod value_form;
 
 use smallvec::SmallVec;
 

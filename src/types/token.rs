@@ -180,18 +180,6 @@ impl OwnerToken {
         self.0.ends_with(ELLIPSIS)
     }
 
-    /// Whether this stored value is one that redlatch generates, with or without a mark. Must match holder.lua.
-    pub(crate) fn is_own_format(&self) -> bool {
-        self.is_uuid() || self.holder().is_some() || self.mark().is_some() || self.is_reader_list()
-    }
-
-    /// Whether this is a generated token without a holder name. Some other libraries also store 32 hex digits, but not
-    /// those of a version 4 UUID.
-    pub(crate) fn is_uuid(&self) -> bool {
-        is_generated_secret(&self.0)
-            && matches!(self.0.as_bytes()[12..], [b'4', _, _, _, b'8' | b'9' | b'a' | b'b', ..])
-    }
-
     /// Whether this stored value is that of a shared lock.
     pub(crate) fn is_reader_list(&self) -> bool {
         self.0.starts_with(READERS_PREFIX)
@@ -260,14 +248,14 @@ impl OwnerToken {
         [Mark::Done, Mark::Kept].into_iter().find(|mark| self.0.starts_with(mark.prefix()))
     }
 
-    /// The owner token behind the mark, or `None` if the value is not marked.
+    /// The owner token behind the mark, or `None` unless the value consists of a mark and an owner token.
     pub(crate) fn unmarked(&self) -> Option<Self> {
-        self.0.starts_with(MARK_CHAR).then(|| Self(self.0.trim_start_matches(MARK_CHAR).into()))
+        Self::new(self.0.strip_prefix(self.mark()?.prefix())?).ok()
     }
 }
 
 /// Whether `text` has the form of a generated token's secret: 32 lowercase hex digits.
-fn is_generated_secret(text: &str) -> bool {
+pub(super) fn is_generated_secret(text: &str) -> bool {
     let is_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     text.len() == uuid::fmt::Simple::LENGTH && text.bytes().all(is_hex)
 }

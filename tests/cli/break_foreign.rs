@@ -7,13 +7,13 @@ const UUID: &str = "0f3c9a1e5b7d42688c1f2e3d4a5b6c7d";
 /// 32 hex digits that are not a version 4 UUID.
 const HASH: &str = "60b725f10c9c15c70d97880dfe8191b3";
 
-const NOTHING: &[&[&str]] = &[];
-const EXPIRY: &[&[&str]] = &[&["EXPIRE", "k", "600"]];
-const COUNTER: &[&[&str]] = &[&["SET", "{k}:fence", "7"]];
+pub(crate) const NOTHING: &[&[&str]] = &[];
+pub(crate) const EXPIRY: &[&[&str]] = &[&["EXPIRE", "k", "600"]];
+pub(crate) const COUNTER: &[&[&str]] = &[&["SET", "{k}:fence", "7"]];
 const BOTH: &[&[&str]] = &[EXPIRY[0], COUNTER[0]];
 
 /// Replaces the data of `servers` with `value` under `k`, and then runs `commands`.
-fn store(servers: &[Server], value: &str, commands: &[&[&str]]) {
+pub(crate) fn store(servers: &[Server], value: &str, commands: &[&[&str]]) {
     let value = value.replace("UUID", UUID).replace("HASH", HASH);
     for server in servers {
         for command in [&[&["FLUSHALL"][..], &["SET", "k", &value]], commands].concat() {
@@ -33,8 +33,9 @@ async fn value_without_evidence_of_lock_is_deleted_only_with_foreign() {
         (r#"{"total":100}"#, &[NOTHING, EXPIRY, COUNTER][..]),
         ("HASH", &[NOTHING, EXPIRY]),
         ("UUID", &[NOTHING, COUNTER]),
+        ("order-1042-UUID", &[NOTHING, COUNTER]),
         ("user-7-HASH", &[EXPIRY]),
-        ("v2:released", &[EXPIRY]),
+        ("v2:released", &[NOTHING, EXPIRY]),
         ("readers \u{1}digest", &[EXPIRY]),
         // Bitmaps.
         ("\u{1}", &[NOTHING, EXPIRY, COUNTER]),
@@ -42,6 +43,14 @@ async fn value_without_evidence_of_lock_is_deleted_only_with_foreign() {
     ] {
         for setup in setups {
             store(&servers, value, setup);
+            if !setup.contains(&EXPIRY[0]) {
+                let shown = run_on(&servers, &["inspect", "k"]).await;
+                shown.assert_stdout("may be application data");
+                assert!(
+                    !["released)", "done"].iter().any(|it| shown.out.contains(it)),
+                    "{shown:?}"
+                );
+            }
             // Without `--yes`, a prompt would fail with 64.
             let refused = run_on(&servers, &["break", "--json", "k"]).await;
             assert_eq!(refused.assert_code(75).json()[0]["outcome"], "foreign");
@@ -63,7 +72,7 @@ async fn value_with_evidence_of_lock_is_deleted() {
         ("db1/\u{1}UUID", NOTHING),
         ("\u{1}UUID", NOTHING),
         ("\u{1}\u{1}db1/\u{1}UUID", NOTHING),
-        ("db1-4711-UUID", NOTHING),
+        ("db1-4711-UUID", EXPIRY),
         ("db1-4711-UUID:released", NOTHING),
         ("UUID:released", NOTHING),
         ("readers \u{1}7\nUUID\t600000", NOTHING),
@@ -71,8 +80,21 @@ async fn value_with_evidence_of_lock_is_deleted() {
         ("\u{1}\u{1}worker-7", COUNTER),
     ] {
         store(&servers, value, setup);
+        let shown = run_on(&servers, &["inspect", "k"]).await;
+        assert!(!shown.assert_code(0).out.contains("application data"), "{shown:?}");
         run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0);
         assert_eq!(count_keys(&servers), 0, "{value:?}");
+    }
+}
+
+#[tokio::test]
+async fn bitmap_with_expiry_is_not_shown_as_mark() {
+    let servers = [Server::start()];
+    for value in ["\u{1}", "\u{1}\u{1}", "\u{1}\u{1}\u{1}"] {
+        store(&servers, value, EXPIRY);
+        let shown = run_on(&servers, &["inspect", "k"]).await;
+        shown.assert_stdout("k is held by \u{fffd}");
+        assert!(!["released", "done"].iter().any(|it| shown.out.contains(it)), "{shown:?}");
     }
 }
 

@@ -63,8 +63,7 @@ async fn foreign_key_without_expiry_may_be_data() {
         run_on(&servers, args)
             .await
             .assert_code(0)
-            .assert_stdout("with no expiry (not written by redlatch; it may ")
-            .assert_stdout("application data)");
+            .assert_stdout("with no expiry (it may be application data)");
     }
 }
 

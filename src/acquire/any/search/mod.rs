@@ -45,6 +45,7 @@ use crate::{
         key::Key,
         node_set::NodeSet,
         token::{Mark, OwnerToken},
+        value_form::is_own_in_scripts,
     },
 };
 
@@ -339,7 +340,7 @@ impl<'a> SlotSearch<'a> {
                     // The TTL must be fetched later, unless the cache already has a distant enough expiry.
                     SlotStatus::Held(value, node) => {
                         // A scan cannot distinguish a chosen owner token from the value of another library.
-                        self.failures.hints.lacks_notice |= !value.is_own_format();
+                        self.failures.hints.lacks_notice |= !is_own_in_scripts(&value);
                         if !self.slots.record_value(
                             index,
                             value,

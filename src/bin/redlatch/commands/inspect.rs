@@ -143,7 +143,7 @@ pub(super) fn format_votes(status: &LockStatus) -> String {
         let report = VoteReport::new(vote, readers_on_node(status, index));
         let state = match report.reader_count.or(report.held_by) {
             _ if vote.error().is_some() => "failed".to_owned(),
-            _ if vote.is_done() => "marked as done".to_owned(),
+            _ if HoldState::from_vote(vote) == HoldState::Done => "marked as done".to_owned(),
             Some(holder) => format!("held by {holder}"),
             None => "free".to_owned(),
         };

@@ -270,7 +270,7 @@ impl Holder {
         let has_expired = self.expiry.is_some_and(|expiry| expiry.may_have_passed(observed_at));
         vec![match self.state {
             HoldState::Held if has_expired => WatchEvent::Lost { held_by, expired: Vec::new() },
-            HoldState::Held => WatchEvent::Released { held_by, left: Vec::new() },
+            HoldState::Held | HoldState::Data => WatchEvent::Released { held_by, left: Vec::new() },
             HoldState::Kept | HoldState::Done => WatchEvent::Free,
         }]
     }

@@ -49,8 +49,8 @@ struct Details {
     is_renewed: Option<bool>,
     /// Whether the lock is held but has no acquisition time, which would be needed to detect renewals.
     may_be_renewed: bool,
-    /// Whether another client wrote the key.
-    is_foreign: bool,
+    /// Whether the key may not be a lock at all: it has no expiry, and `break` refuses it.
+    may_be_data: bool,
 }
 
 impl HolderInfo {
@@ -71,7 +71,7 @@ impl HolderInfo {
                 taken_at: status.taken_at().map(Timestamp),
                 is_renewed: status.is_renewed(),
                 may_be_renewed,
-                is_foreign: status.is_foreign(),
+                may_be_data: status.may_be_data(),
             },
         })
     }
@@ -79,11 +79,6 @@ impl HolderInfo {
     /// Whether readers hold the lock.
     pub(crate) const fn is_shared(&self) -> bool {
         !self.readers.is_empty()
-    }
-
-    /// Whether the key may not be a lock at all: another client wrote it, and gave it no expiry.
-    const fn may_be_data(&self) -> bool {
-        self.details.is_foreign && self.expires_in_ms.is_none()
     }
 
     /// Whether `label` is that of the holder, or of one of the readers.
@@ -137,8 +132,8 @@ impl Display for HolderInfo {
         }
         match (self.details.is_renewed, remaining) {
             (Some(true), _) => f.write_str(", renewed"),
-            (_, None) if self.may_be_data() => {
-                f.write_str(" with no expiry (not written by redlatch; it may be application data)")
+            (_, None) if self.details.may_be_data => {
+                f.write_str(" with no expiry (it may be application data)")
             }
             (_, None) => f.write_str(" with no expiry"),
             (Some(false), Some(remaining)) => {
@@ -185,22 +180,26 @@ pub(crate) enum HoldState {
     Kept,
     /// Released, and the key is kept as a done mark.
     Done,
+    /// The value may be application data, even if it begins or ends like a mark.
+    Data,
 }
 
 impl HoldState {
     pub(crate) fn from_status(status: &LockStatus) -> Self {
         match () {
+            () if status.may_be_data() => Self::Data,
+            () if !status.is_plausible_mark() => Self::Held,
             () if status.is_done() => Self::Done,
-            () if status.is_kept() => Self::Kept,
-            () => Self::Held,
+            () => Self::Kept,
         }
     }
 
     pub(crate) fn from_vote(vote: &NodeVote) -> Self {
         match () {
+            () if vote.may_be_data() => Self::Data,
+            () if !vote.is_plausible_mark() => Self::Held,
             () if vote.is_done() => Self::Done,
-            () if vote.is_kept() => Self::Kept,
-            () => Self::Held,
+            () => Self::Kept,
         }
     }
 }
@@ -215,7 +214,7 @@ pub(crate) fn format_label(holder: Option<&str>, token: &OwnerToken, state: Hold
     };
     let state = match state {
         HoldState::Held if kept_owner.is_some() => " (released)",
-        HoldState::Held => "",
+        HoldState::Held | HoldState::Data => "",
         HoldState::Kept => " (released)",
         HoldState::Done => " (done)",
     };

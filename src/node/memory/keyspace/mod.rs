@@ -19,6 +19,7 @@ use crate::{
         readers::READERS_LOCK_ID,
         token::{Mark, OwnerToken},
         validity::ceil_millis,
+        value_form::is_own_in_scripts,
     },
 };
 
@@ -386,7 +387,7 @@ impl Keyspace {
             conflict: match value.mark() {
                 _ if value == target.owner => Conflict::SameOwner,
                 Some(Mark::Done) => Conflict::Done,
-                _ if is_chosen || value.is_own_format() => Conflict::OtherOwner,
+                _ if is_chosen || is_own_in_scripts(value) => Conflict::OtherOwner,
                 _ => Conflict::Foreign,
             },
         }
