@@ -38,6 +38,7 @@ mod daemons;
 mod descendants;
 mod doctor;
 mod doctor_cluster;
+mod endless_lock;
 mod exit_codes;
 mod impossible_mark;
 mod inherited;

@@ -183,7 +183,7 @@ async fn inspect(key: &str, manager: &LockManager) -> Result<LockStatus, Failure
 
 /// Counts a key as held if the failed nodes could complete it to a majority, because it blocks an acquire as a held lock
 /// does. Fails if the other nodes then show different holders.
-fn with_possible_holder(key: &str, status: LockStatus) -> Result<LockStatus, Failure> {
+pub(super) fn with_possible_holder(key: &str, status: LockStatus) -> Result<LockStatus, Failure> {
     let is_certain = status.is_held();
     let status = status.with_possible_holders();
     let is_holder = |owner| {

@@ -49,6 +49,8 @@ pub(crate) struct Progress<'a> {
     is_reader: bool,
     /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
+    /// Whether a holder has been found that is not a done mark.
+    has_seen_running: AtomicBool,
     enclosing: EnclosingLocks,
 }
 
@@ -81,6 +83,7 @@ impl<'a> Progress<'a> {
             reporter,
             is_reader: false,
             has_reported: AtomicBool::new(false),
+            has_seen_running: AtomicBool::new(false),
             enclosing: EnclosingLocks::from_env(),
         }
     }
@@ -93,6 +96,10 @@ impl<'a> Progress<'a> {
 
     pub(crate) fn has_reported(&self) -> bool {
         self.has_reported.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_seen_running(&self) -> bool {
+        self.has_seen_running.load(Ordering::Relaxed)
     }
 
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
@@ -124,6 +131,7 @@ impl<'a> Progress<'a> {
             }
             if let Some(blocker) = &current {
                 self.has_reported.store(true, Ordering::Relaxed);
+                self.has_seen_running.fetch_or(!blocker.holder.done, Ordering::Relaxed);
                 let summary = blocker.holder.summary();
                 let is_repeat = last_report.as_ref().is_some_and(|(last, reported_at)| {
                     *last == summary && reported_at.elapsed() < REMINDER_INTERVAL

@@ -27,14 +27,20 @@ pub(super) async fn acquire(
 ) -> Result<LockGuard, NotAcquired> {
     let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
     let request = build_request(run, manager, reporter)?;
-    let guard = select! {
+    let result = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
-        guard = Box::pin(acquire_request(run, &request, manager, options)) => guard?,
+        result = Box::pin(acquire_request(run, &request, manager, options)) => result,
         done = progress.run(|holder| blocking_done_mark(run, holder)) => {
             return Err(NotAcquired::MarkedDone(Box::new(done)));
         }
     };
+    let guard = result.map_err(|not_acquired| match not_acquired {
+        NotAcquired::Done { retry_after, .. } => {
+            NotAcquired::Done { retry_after, was_seen_running: progress.has_seen_running() }
+        }
+        other => other,
+    })?;
     let owner = run.job_args.holder();
     let key = guard.key().to_owned();
     let fencing_token = guard.fencing_token().get();
@@ -172,7 +178,7 @@ async fn acquire_once(
     };
     let acquired = request.acquire_once::<(), ()>(done_ttl).await.map_err(name_option)?;
     acquired.map_err(|reason| match reason {
-        Once::Done { retry_after } => NotAcquired::Done { retry_after },
+        Once::Done { retry_after } => NotAcquired::Done { retry_after, was_seen_running: false },
         Once::Running { holder, .. } => NotAcquired::RunningElsewhere { holder },
         _ => NotAcquired::RunningElsewhere { holder: None },
     })

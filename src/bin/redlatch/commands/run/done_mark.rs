@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use redlatch::{
     LockManager, LockStatus, NodeVote,
-    internals::{DEFAULT_RETENTION, config::redact_prefix, inspect_reachable},
+    internals::{DEFAULT_RETENTION, inspect_reachable},
 };
 
+use super::break_hint::break_hint;
 use crate::{
     args::{Options, Run},
     exit,
     output::{event::Event, format, holder::HolderInfo, reporter::Reporter},
 };
 
-/// By how much a done mark may exceed `--once` without a warning, for rounding and small steps of a server's clock.
+/// By how much a done mark's remaining time or age may exceed `--once`, for rounding and small differences between clocks.
 const MARK_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// Explains that the key holds a done mark, and how to run the command again.
@@ -23,29 +24,23 @@ pub(super) fn already_done_message(key: &str, holder: &HolderInfo, options: &Opt
     format!("{name} {success}; to run it again, {}", remove_mark_hint(key, options))
 }
 
-/// A hint with the command that removes the done mark.
-///
-/// The command may be pasted into a shell with another `REDLATCH_KEY_PREFIX`, so it sets the prefix even if that is empty.
-/// It has no URLs, because they may contain passwords. So may a malformed prefix.
 fn remove_mark_hint(key: &str, options: &Options) -> String {
-    let prefix = redact_prefix(options.key_prefix.as_deref().unwrap_or_default());
-    format!(
-        "remove the mark on the same servers and database: redlatch break --key-prefix={} {}{}",
-        format::shell_argument(&prefix, "PREFIX"),
-        if key.starts_with('-') { "-- " } else { "" },
-        format::shell_argument(key, "KEY"),
-    )
+    break_hint("the mark", key, options)
 }
 
 /// Reports that `--once` skipped the command because of a done mark with `remaining` time. Returns the exit code.
 pub(super) async fn report_done(
     run: &Run,
     remaining: Option<Duration>,
+    was_seen_running: bool,
     manager: &LockManager,
     options: &Options,
     reporter: &Reporter,
 ) -> u8 {
-    if remaining.is_none_or(|remaining| outlasts_once(run, remaining))
+    // A run that this process has seen running has just ended, however long ago it started.
+    let may_be_old =
+        |remaining| !was_seen_running && (run.max_hold.is_some() || outlasts_once(run, remaining));
+    if remaining.is_none_or(may_be_old)
         && let Ok(status) = inspect_reachable(manager, &run.key).await
         && let Some(message) = impossible_mark_message(run, &status, options)
     {
@@ -74,14 +69,26 @@ fn impossible_mark_message(run: &Run, status: &LockStatus, options: &Options) ->
             remove_mark_hint(&run.key, options),
         ));
     }
-    let is_old = status.is_done() && min_run_age(status, &marks)? >= run.once?;
-    long_mark_message(run, status.expires_in(), options).filter(|_| is_old)
+    let age = min_success_age(run, status, &marks).filter(|_| status.is_done())?;
+    let excess = age.checked_sub(run.once?)?;
+    // Without these two, the age may include the run itself, or is only assumed.
+    let is_age_certain = run.max_hold.is_some() && status.taken_at().is_some();
+    long_mark_message(run, status.expires_in(), options).or_else(|| {
+        (is_age_certain && excess > MARK_TOLERANCE).then(|| {
+            format!(
+                "skipped {}, whose done mark is from a run that started longer ago than --once plus --max-hold: a wrong \
+                 clock on either host can cause this too; if --once was shortened, {}",
+                format::printable(&run.key),
+                remove_mark_hint(&run.key, options),
+            )
+        })
+    })
 }
 
-/// A lower bound of the time since the marked run started, if one is known.
-fn min_run_age(status: &LockStatus, marks: &[&NodeVote]) -> Option<Duration> {
+/// A lower bound of the time since the marked run ended, if one is known. Without `--max-hold`, the run is taken to be short.
+fn min_success_age(run: &Run, status: &LockStatus, marks: &[&NodeVote]) -> Option<Duration> {
     if let Some(started_at) = status.taken_at() {
-        return started_at.elapsed().ok();
+        return started_at.elapsed().ok()?.checked_sub(run.max_hold.unwrap_or_default());
     }
     // The start is stored in the fencing counter, which expires before a long mark does. A run of this command always has a
     // counter and a holder name.

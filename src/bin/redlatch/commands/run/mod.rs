@@ -1,6 +1,7 @@
 //! `redlatch run`: runs a job under a lock.
 
 mod acquire;
+mod break_hint;
 mod done_mark;
 mod nested_reader;
 mod no_wait;
@@ -10,10 +11,12 @@ use redlatch::{LockGuard, LockManager, LockStatus, Waiter};
 use tokio::time::Instant;
 
 use self::{
+    break_hint::break_hint,
     done_mark::{already_done_message, report_done},
     not_acquired::NotAcquired,
 };
 use super::{
+    break_lock::with_possible_holder,
     holding::{Release, extend_and_forget, release},
     inspect::format_votes,
 };
@@ -75,12 +78,10 @@ pub(super) async fn run(
             report_not_acquired(&run, &run.key, None, message, manager, options, reporter).await
         }
         Err(NotAcquired::MarkedDone(holder)) => {
-            let message = already_done_message(&run.key, &holder, options);
-            reporter.emit(&Event::NotAcquired { key: run.key, holding: *holder, message });
-            run.conflict_exit_code
+            report_marked_done(&run, *holder, manager, options, reporter).await
         }
-        Err(NotAcquired::Done { retry_after }) => {
-            report_done(&run, retry_after, manager, options, reporter).await
+        Err(NotAcquired::Done { retry_after, was_seen_running }) => {
+            report_done(&run, retry_after, was_seen_running, manager, options, reporter).await
         }
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });
@@ -173,6 +174,22 @@ async fn failure_message(failure: &Failure, key: &str, manager: &LockManager) ->
     failure.to_string()
 }
 
+/// Reports a done mark that ended the wait of a run without `--once`. Returns the exit code.
+async fn report_marked_done(
+    run: &Run,
+    holder: HolderInfo,
+    manager: &LockManager,
+    options: &Options,
+    reporter: &Reporter,
+) -> u8 {
+    let message = already_done_message(&run.key, &holder, options);
+    if holder.expires_in_ms.is_none() {
+        return report_not_acquired(run, &run.key, None, message, manager, options, reporter).await;
+    }
+    reporter.emit(&Event::NotAcquired { key: run.key.clone(), holding: holder, message });
+    run.conflict_exit_code
+}
+
 /// Reports a refused acquire, with the current holder if the lock is held. Returns the exit code.
 async fn report_not_acquired(
     run: &Run,
@@ -184,12 +201,27 @@ async fn report_not_acquired(
     reporter: &Reporter,
 ) -> u8 {
     let status = manager.inspect(key).await.ok();
+    if let Some(message) = status.clone().and_then(|it| endless_lock_message(key, it, options)) {
+        reporter.emit(&Event::failed(message, exit::CONFIG));
+        return exit::CONFIG;
+    }
     let holder = status.as_ref().and_then(HolderInfo::from_status).unwrap_or_default();
     let message = status
         .and_then(|status| refusal_message(run, key, yielded_to, &status, &holder, options))
         .unwrap_or(message);
     reporter.emit(&Event::NotAcquired { key: key.to_owned(), holding: holder, message });
     run.conflict_exit_code
+}
+
+/// An error message if the key never expires, so that every later run would be refused too, and `break` would free it.
+fn endless_lock_message(key: &str, status: LockStatus, options: &Options) -> Option<String> {
+    with_possible_holder(key, status).ok()?.is_endless_lock().then(|| {
+        format!(
+            "did not acquire {}, whose key has no expiry, as after copying the data; if its holder has ended, {}",
+            format::printable(key),
+            break_hint("the key", key, options),
+        )
+    })
 }
 
 /// Explains a refusal if the library's message, that another owner holds the lock, is incomplete or may be false.

@@ -1,0 +1,83 @@
+//! `run` exits with 78 if it gives up on a lock that never expires, and that `break` frees.
+
+use crate::break_foreign::{COUNTER, EXPIRY, NOTHING, store};
+use crate::process::{Running, redlatch, run_on};
+use crate::support::Server;
+
+const NAMED_LOCK: &str = "db1/\u{1}UUID";
+
+async fn assert_code(servers: &[Server], options: &[&str], code: i32) {
+    let args = [&["run", "-E", "0"], options, &["k", "echo", "ran"]].concat();
+    let ended = run_on(servers, &args).await;
+    assert_eq!(ended.assert_code(code).out, "", "the job must not run");
+    if code == 78 {
+        ended.assert_stderr("no expiry").assert_stderr("redlatch break --key-prefix=''");
+    }
+}
+
+#[tokio::test]
+async fn each_kind_of_lock_without_expiry_exits_78_however_run_gives_up() {
+    let servers = Server::start_many(3);
+    for value in [NAMED_LOCK, "readers \u{1}7\nUUID\t600000", "\u{1}UUID", "\u{1}\u{1}UUID"] {
+        store(&servers, value, NOTHING);
+        for options in [&["-n"][..], &["--wait", "2s"], &["-n", "--shared"], &["--once", "1h"]] {
+            assert_code(&servers, options, 78).await;
+        }
+    }
+    // A run without a time limit stops waiting at a done mark.
+    assert_code(&servers, &[], 78).await;
+    run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0);
+    run_on(&servers, &["run", "-n", "k", "true"]).await.assert_code(0);
+}
+
+#[tokio::test]
+async fn hint_for_permit_without_expiry_names_that_permit() {
+    let servers = [Server::start()];
+    store(&servers, NAMED_LOCK, &[&["RENAME", "k", "k#0"]]);
+    let ended = run_on(&servers, &["run", "-n", "--permits", "1", "k", "true"]).await;
+    ended.assert_code(78).assert_stderr("'k#0'");
+}
+
+#[tokio::test]
+async fn value_that_break_refuses_keeps_conflict_exit_code() {
+    let servers = [Server::start()];
+    for value in ["data", "UUID", "order-1042-UUID", "\u{1}"] {
+        store(&servers, value, COUNTER);
+        assert_code(&servers, &["-n"], 0).await;
+    }
+}
+
+#[tokio::test]
+async fn lock_exits_78_only_if_no_server_that_answers_has_its_expiry() {
+    let servers = Server::start_many(3);
+    store(&servers[..2], NAMED_LOCK, NOTHING);
+    store(&servers[2..], NAMED_LOCK, EXPIRY);
+    assert_code(&servers, &["-n"], 0).await;
+    servers[2].kill();
+    assert_code(&servers, &["-n"], 78).await;
+}
+
+/// The server that is down may complete the majority of either lock.
+#[tokio::test]
+async fn lock_without_expiry_beside_live_lock_keeps_conflict_exit_code() {
+    let servers = Server::start_many(3);
+    store(&servers[..1], NAMED_LOCK, NOTHING);
+    store(&servers[1..], "db2/\u{1}UUID", EXPIRY);
+    assert_code(&servers, &["-n"], 0).await;
+    servers[2].kill();
+    assert_code(&servers, &["-n"], 0).await;
+}
+
+#[tokio::test]
+async fn lock_without_expiry_is_not_shown_as_renewed() {
+    let servers = [Server::start()];
+    let args = ["run", "--ttl", "1h", "k", "sh", "-c", "echo started; sleep 600"];
+    let mut holder = Running::start(&mut redlatch(&servers, &args));
+    holder.next_stdout_line().await;
+    run_on(&servers, &["inspect", "k"]).await.assert_stdout(", renewed");
+    servers[0].command(&["PERSIST", "k"]);
+    let ended = run_on(&servers, &["inspect", "k"]).await;
+    assert!(!ended.assert_stdout(" with no expiry").out.contains("renewed"), "{ended:?}");
+    holder.signal(rustix::process::Signal::TERM);
+    holder.finish().await;
+}
