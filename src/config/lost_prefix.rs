@@ -1,11 +1,18 @@
 //! Detects a key prefix that was meant, but would not take effect. Such a process uses other locks than a correctly
 //! configured one, so both can run the same job.
 
-use std::fmt::{self, Display};
+use std::{
+    env,
+    fmt::{self, Display},
+};
 
 use super::{
-    redact_prefix, unexpanded::unexpanded_variable, unknown_variables_with_values, vars::KEY_PREFIX,
+    is_unknown_variable, read, redact, redact_prefix, unexpanded::unexpanded_variable,
+    vars::KEY_PREFIX,
 };
+
+/// The names of which a variable may be a misspelling, in upper case and without underscores.
+const PREFIX_NAMES: [&str; 2] = ["REDLATCHKEYPREFIX", "REDLATCHPREFIX"];
 
 /// Why the key prefix in effect is probably not the intended one.
 #[derive(Clone, Debug)]
@@ -15,7 +22,9 @@ pub enum LostPrefix {
     Misspelt(String),
     /// The prefix refers to the variable with this name, as [`unexpanded_in_prefix`] returns it.
     Unexpanded(String),
-    /// No prefix is set, but the nodes come from an enclosing `redlatch` that has one.
+    /// The prefix seems to contain a comment of an env file.
+    Comment,
+    /// No prefix is set, but an enclosing `redlatch` has one on the same nodes.
     NotInherited,
 }
 
@@ -23,13 +32,17 @@ impl LostPrefix {
     /// Checks the environment. `prefix` is the value of `REDLATCH_KEY_PREFIX`.
     #[must_use]
     pub fn from_env(prefix: Option<&str>) -> Option<Self> {
-        if let Some(prefix) = prefix {
-            return unexpanded_in_prefix(prefix).map(|name| Self::Unexpanded(name.to_owned()));
+        match prefix {
+            Some(prefix) if has_comment(prefix) => Some(Self::Comment),
+            Some(prefix) => {
+                unexpanded_in_prefix(prefix).map(|name| Self::Unexpanded(name.to_owned()))
+            }
+            None => env::vars_os().find_map(|(name, value)| {
+                let name = name.to_string_lossy();
+                let is_lost = is_meant_as_prefix(&name) && read(&value.to_string_lossy()).is_some();
+                is_lost.then(|| Self::Misspelt(redact(&name)))
+            }),
         }
-        let (name, _) = unknown_variables_with_values().find(|(name, value)| {
-            name.to_ascii_uppercase().contains("PREFIX") && super::read(value).is_some()
-        })?;
-        Some(Self::Misspelt(name))
     }
 
     /// What to do. `setter` is the option or the method that overrides the environment.
@@ -37,6 +50,7 @@ impl LostPrefix {
     pub fn advice(&self, setter: &str) -> String {
         let in_effect = match self {
             Self::Unexpanded(_) => "the same unexpanded text",
+            Self::Comment => "the same text",
             Self::Misspelt(_) | Self::NotInherited => "an empty prefix",
         };
         format!(
@@ -52,6 +66,24 @@ impl LostPrefix {
     pub fn message(&self, setter: &str) -> String {
         format!("{self}: {}", self.advice(setter))
     }
+}
+
+/// Whether `prefix` has a `#` at its start or beside white space. Parsers of env files disagree on what they strip there.
+fn has_comment(prefix: &str) -> bool {
+    prefix.match_indices('#').any(|(index, sign)| {
+        let (before, after) = (&prefix[..index], &prefix[index + sign.len()..]);
+        before.is_empty()
+            || before.ends_with(char::is_whitespace)
+            || after.starts_with(char::is_whitespace)
+    })
+}
+
+/// Whether `name` is an unknown variable of ours with `PREFIX` in it, or is at most one typo away from one of [`PREFIX_NAMES`].
+fn is_meant_as_prefix(name: &str) -> bool {
+    let upper_case = name.to_ascii_uppercase();
+    let letters = upper_case.replace(|c: char| !c.is_alphanumeric(), "");
+    is_unknown_variable(name) && upper_case.contains("PREFIX")
+        || PREFIX_NAMES.iter().any(|known| strsim::osa_distance(&letters, known) <= 1)
 }
 
 /// The name of an unexpanded variable in `prefix`, for a message. It is `…` if the name may be part of a password.
@@ -70,8 +102,11 @@ impl Display for LostPrefix {
             Self::Unexpanded(name) => {
                 write!(f, "{} has an unexpanded variable, {name}", KEY_PREFIX.name)
             }
+            Self::Comment => {
+                write!(f, "{} contains a comment, which some env file parsers do not strip", KEY_PREFIX.name)
+            }
             Self::NotInherited => f.write_str(
-                "no key prefix is set, but the servers come from an enclosing redlatch that has one",
+                "no key prefix is set, but the variable INSIDE_REDLATCH comes from a redlatch that has one on these servers",
             ),
         }
     }

@@ -59,7 +59,7 @@ pub fn variable(name: &str) -> Result<Option<String>> {
     Ok(value.as_deref().and_then(read).map(str::to_owned))
 }
 
-/// Describes the problem if a key prefix contains quotes, a comment or a line break left over from an env file. Env
+/// Describes the problem if a key prefix contains quotes or a line break left over from an env file. Env
 /// file parsers treat these differently, so hosts could end up with different prefixes.
 #[must_use]
 pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
@@ -68,8 +68,6 @@ pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
         Some("contains a line break")
     } else if prefix.starts_with(quotes) || prefix.ends_with(quotes) {
         Some("begins or ends with a quote")
-    } else if prefix.contains(" #") {
-        Some("contains a comment, which some env file parsers do not strip")
     } else {
         None
     }
@@ -106,17 +104,11 @@ pub(crate) fn with_variable_name(name: &str, error: Error) -> Error {
 /// a misspelt setting has no effect.
 #[must_use]
 pub fn unknown_variables() -> Vec<String> {
-    let mut unknown: Vec<_> = unknown_variables_with_values().map(|(name, _)| name).collect();
+    let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    let mut unknown: Vec<_> =
+        names.filter(|name| is_unknown_variable(name)).map(|name| redact(&name)).collect();
     unknown.sort();
     unknown
-}
-
-/// The redacted name and the value of each unknown variable.
-fn unknown_variables_with_values() -> impl Iterator<Item = (String, String)> {
-    env::vars_os().filter_map(|(name, value)| {
-        let name = name.to_string_lossy();
-        is_unknown_variable(&name).then(|| (redact(&name), value.to_string_lossy().into_owned()))
-    })
 }
 
 fn is_unknown_variable(name: &str) -> bool {

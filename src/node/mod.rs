@@ -218,11 +218,22 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn place(&self) -> String {
+        self.with_database(&self.name)
+    }
+
+    /// Like [`place`](Self::place), for each server that the node's URL lists. Used by the `redlatch` command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_places(&self) -> Vec<String> {
+        self.canonical_addresses().iter().map(|address| self.with_database(address)).collect()
+    }
+
+    fn with_database(&self, name: &str) -> String {
         match &self.kind {
             Kind::Redis(connector) if connector.database() != 0 => {
-                format!("{}/{}", self.name, connector.database())
+                format!("{name}/{}", connector.database())
             }
-            _ => self.name.to_string(),
+            _ => name.to_owned(),
         }
     }
 

@@ -1,15 +1,27 @@
 //! A key prefix that was meant, but would not take effect.
 
+use crate::cluster_fixture::Cluster;
 use crate::process::{Finished, redlatch, run, run_on};
 use crate::support::Server;
 
-const MISTAKES: [(&str, &str); 6] = [
+const MISTAKES: [(&str, &str); 17] = [
     ("REDLATCH_PREFIX", "app:"),
     ("redlatch_key_prefix", "app:"),
     ("\u{feff}REDLATCH_KEY_PREFIX", "app:"),
     ("REDLATCH_KEY_PREFIX", "${STAGE}:"),
     ("REDLATCH_KEY_PREFIX", "app:$(STAGE):"),
     ("REDLATCH_KEY_PREFIX", "$STAGE:"),
+    ("REDLATCH_KEY_PREFIX", "#optional"),
+    ("REDLATCH_KEY_PREFIX", "app: #ours"),
+    ("REDLATCH_KEY_PREFIX", "app:\t#ours"),
+    ("REDLATCH_KEY_PREFIX", "app:# ours"),
+    ("REDLATCH_KEY_PREFX", "app:"),
+    ("REDLATCH_KEY_PREFFIX", "app:"),
+    ("REDLATCH_KEY_PREFIZ", "app:"),
+    ("redlatch_keyperfix", "app:"),
+    ("REDLATCH_PREFX", "app:"),
+    ("REDLACH_KEY_PREFIX", "app:"),
+    ("REDLATCHKEYPREFIX", "app:"),
 ];
 
 async fn run_with(servers: &[Server], variables: &[(&str, &str)], args: &[&str]) -> Finished {
@@ -30,6 +42,28 @@ async fn lost_prefix_exits_64_before_connecting() {
         }
     }
     assert_eq!(servers[0].accepted(), accepted + 2 * per_query);
+}
+
+#[tokio::test]
+async fn ping_warns_about_lost_prefix_and_runs() {
+    let servers = [Server::start()];
+    for mistake in MISTAKES {
+        run_with(&servers, &[mistake], &["ping"]).await.assert_code(0).assert_stderr("stop all");
+    }
+    let nested = ["--key-prefix=app:", "run", "k", "redlatch", "--node-timeout=10s", "ping"];
+    run_on(&servers, &nested).await.assert_code(0).assert_stderr("INSIDE_REDLATCH");
+}
+
+#[tokio::test]
+async fn hash_sign_inside_prefix_is_no_comment() {
+    let servers = [Server::start()];
+    for prefix in ["app#1:", "app:#", "my app#1:"] {
+        let variables = [("REDLATCH_KEY_PREFIX", prefix)];
+        run_with(&servers, &variables, &["run", "k", "true"])
+            .await
+            .assert_code(0)
+            .assert_no_stderr();
+    }
 }
 
 #[tokio::test]
@@ -63,7 +97,12 @@ async fn unknown_variable_that_loses_no_prefix_only_warns() {
         &[("REDLATCH_PREFIX", "")][..],
         &[("REDLATCH_PREFIX", "\"\"\r")],
         &[("REDLATCH_PREFIX", "app:"), ("REDLATCH_KEY_PREFIX", "app:")],
+        &[("REDLATCH_KEY_PREFX", "")],
+        &[("REDLATCH_KEY_PREFX", "app:"), ("REDLATCH_KEY_PREFIX", "app:")],
+        &[("REDLATCH_KEY_PRFX", "app:")],
         &[("REDLATCH_KEY_NAME", "app:")],
+        &[("REDLATCH_KEY_FILE", "app:")],
+        &[("REDLATCH_KEY_SUFFIX", "app:")],
     ] {
         let ended = run_with(&servers, variables, &["run", "k", "true"]).await;
         ended.assert_code(0).assert_stderr("unknown environment variable");
@@ -71,7 +110,7 @@ async fn unknown_variable_that_loses_no_prefix_only_warns() {
 }
 
 #[tokio::test]
-async fn nested_command_exits_64_only_if_it_inherits_nodes_without_their_prefix() {
+async fn nested_command_exits_64_only_if_it_uses_same_nodes_without_their_prefix() {
     let (servers, other) = ([Server::start()], Server::start());
     let (same, other) = (servers[0].url(), other.url());
     let variables = [("REDLATCH_NODE_TIMEOUT", "10s"), ("SAME", &same), ("OTHER", &other)];
@@ -81,7 +120,8 @@ async fn nested_command_exits_64_only_if_it_inherits_nodes_without_their_prefix(
         ("test -z \"${REDLATCH_KEY_PREFIX+set}\"", 0),
         ("REDLATCH_KEY_PREFIX=app: redlatch run j true", 0),
         ("redlatch --key-prefix= run j redlatch run i true", 0),
-        ("redlatch --nodes $SAME run j true", 0),
+        ("redlatch --nodes $SAME run j true", 64),
+        ("redlatch --nodes $SAME/1 run j true", 0),
         ("REDLATCH_NODES=$OTHER redlatch run j true", 0),
     ] {
         for task in ["run", "lead"] {
@@ -89,6 +129,36 @@ async fn nested_command_exits_64_only_if_it_inherits_nodes_without_their_prefix(
             run_with(&servers, &variables, &args).await.assert_code(code);
         }
     }
+}
+
+#[tokio::test]
+async fn nested_command_exits_64_whatever_source_order_and_password_of_its_nodes() {
+    let servers = Server::start_many(3);
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("nodes").display().to_string();
+    let urls: Vec<_> = servers.iter().rev().map(Server::url).collect();
+    std::fs::write(&file, urls.join("\n")).unwrap();
+    let with_password = urls.join(",").replace("//", "//ann:other@");
+    for (outer, inner) in [
+        (&["run"][..], ["--nodes-file", &file]),
+        (&["run", "--hide-nodes"], ["--nodes-file", &file]),
+        (&["--nodes-file", &file, "run"], ["--nodes-file", &file]),
+        (&["--nodes-file", &file, "lead"], ["--nodes", &with_password]),
+    ] {
+        let args =
+            [&["--key-prefix=app:"], outer, &["k", "redlatch"], &inner, &["run", "j", "true"]];
+        run_on(&servers, &args.concat()).await.assert_code(64).assert_stderr("INSIDE_REDLATCH");
+    }
+}
+
+#[tokio::test]
+async fn nested_command_exits_64_whatever_order_of_servers_in_url_of_cluster() {
+    let cluster = Cluster::with_masters(2);
+    let [first, second] = [0, 1].map(|index| cluster.servers[index].name());
+    let outer = format!("--nodes=redis-cluster://{first},{second}");
+    let inner = format!("--nodes=redis-cluster://{second},{first}");
+    let args = [&outer, "--key-prefix=app:", "run", "k", "redlatch", &inner, "run", "j", "true"];
+    run_on(&[], &args).await.assert_code(64).assert_stderr("INSIDE_REDLATCH");
 }
 
 #[tokio::test]

@@ -63,7 +63,6 @@ async fn invalid_variable_error_names_variable_not_option() {
         ("REDLATCH_TLS_CERT", "/there/is/none", "REDLATCH_TLS_KEY"),
         ("REDLATCH_KEY_PREFIX", "\"app: \"", "white space"),
         ("REDLATCH_KEY_PREFIX", "\"\"app:\"\"", "quote"),
-        ("REDLATCH_KEY_PREFIX", "app: # ours", "comment"),
         ("REDLATCH_KEY_PREFIX", "app:\rREDLATCH_TLS_CA=", "line break"),
         ("REDLATCH_NODES", "redis://a,redis://b?ssl=true", "node 2 of 2"),
         ("REDLATCH_NODES", "\"redis://a\",\"redis://b\"", "quotes"),

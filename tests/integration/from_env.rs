@@ -80,6 +80,9 @@ async fn lost_prefix_is_config_error_unless_program_sets_prefix() {
     let (nodes, timeout) = (("REDLATCH_NODES", &*server.url()), ("REDLATCH_NODE_TIMEOUT", "10s"));
     for (name, value, in_effect) in [
         ("REDLATCH_PREFIX", "app:", ""),
+        ("REDLATCH_KEY_PREFX", "app:", ""),
+        ("REDLATCH_KEY_PREFIX", "  # optional", "# optional"),
+        ("REDLATCH_KEY_PREFIX", "app: # ours", "app: # ours"),
         ("REDLATCH_KEY_PREFIX", "${STAGE}:", "${STAGE}:"),
         ("REDLATCH_KEY_PREFIX", "app:$(STAGE):", "app:$(STAGE):"),
     ] {

@@ -88,8 +88,7 @@ pub(crate) fn check_name(label: &str, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Rejects a prefix with an invisible character at either end, or with quotes, a comment or a line break from an env
-/// file.
+/// Rejects a prefix with an invisible character at either end, or with quotes or a line break from an env file.
 fn check_prefix_var(prefix: &str) -> Result<(), Failure> {
     let label = vars::KEY_PREFIX.name;
     check_name(label, prefix)?;
@@ -240,10 +239,7 @@ fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     };
     let nodes = urls.iter().enumerate().map(open).collect();
     options.nodes = urls.into_iter().map(|(_, url)| url).collect();
-    if matches!(source, UrlSource::Variable)
-        && options.key_prefix.is_none()
-        && EnclosingLocks::from_env().has_prefix_for(&options.nodes)
-    {
+    if options.key_prefix.is_none() && EnclosingLocks::from_env().has_prefix_for(&options.nodes) {
         options.lost_prefix.get_or_insert(LostPrefix::NotInherited);
     }
     nodes

@@ -6,7 +6,7 @@
 //!
 //! These fingerprints do not affect mutual exclusion. They only let a reader go before a waiting writer.
 //!
-//! If a process has a key prefix and passes on its nodes, it adds a fingerprint of those too, so that a nested process can
+//! If a process has a key prefix, it adds a fingerprint of its nodes too, so that a nested process can
 //! detect that it lacks the prefix. The prefix itself is not exported, because that would move the locks of a job that uses
 //! `from_env`.
 
@@ -23,12 +23,14 @@ const PREFIXED_NODES: &str = "prefixed:";
 const MAX_DEPTH: usize = 32;
 const FINGERPRINT_DIGITS: usize = 16;
 
-/// The nodes that a job gets.
+/// The nodes of the process that runs a job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PassedNodes<'a> {
+pub(crate) struct JobNodes<'a> {
     pub(crate) urls: &'a [String],
     /// Whether this process locks on them with a key prefix.
     pub(crate) has_prefix: bool,
+    /// Whether the job gets them in `REDLATCH_NODES`. If not, that variable is removed.
+    pub(crate) is_passed_on: bool,
 }
 
 /// The fingerprints of the enclosing locks.
@@ -57,17 +59,17 @@ impl EnclosingLocks {
     pub(crate) fn job_variable(
         &self,
         guard: &LockGuard,
-        nodes: Option<PassedNodes<'_>>,
+        nodes: JobNodes<'_>,
     ) -> (&'static str, String) {
         let mut entries = self.owners[self.owners.len().saturating_sub(MAX_DEPTH - 1)..].to_vec();
         entries.push(fingerprint(guard.owner_token().as_str()));
-        if let Some(PassedNodes { urls, has_prefix: true }) = nodes {
-            entries.push(format!("{PREFIXED_NODES}{}", nodes_fingerprint(urls)));
+        if nodes.has_prefix {
+            entries.push(format!("{PREFIXED_NODES}{}", nodes_fingerprint(nodes.urls)));
         }
         (VARIABLE, entries.join(","))
     }
 
-    /// Whether the enclosing process has passed on `urls`, and has a key prefix.
+    /// Whether the enclosing process has a key prefix on the same servers and databases as `urls`.
     pub(crate) fn has_prefix_for(&self, urls: &[String]) -> bool {
         self.prefixed_nodes.as_ref().is_some_and(|passed| *passed == nodes_fingerprint(urls))
     }
@@ -88,10 +90,12 @@ impl EnclosingLocks {
     }
 }
 
-/// Covers the addresses and databases, but not the passwords, which could be guessed from a hash in a log.
+/// Covers the addresses and databases in any order, but not the passwords, which could be guessed from a hash in a log.
 fn nodes_fingerprint(urls: &[String]) -> String {
-    let places = urls.iter().filter_map(|url| Some(Node::open(url).ok()?.place()));
-    fingerprint(&places.collect::<Vec<_>>().join(" "))
+    let nodes = urls.iter().filter_map(|url| Node::open(url).ok());
+    let mut places: Vec<_> = nodes.flat_map(|node| node.server_places()).collect();
+    places.sort_unstable();
+    fingerprint(&places.join(" "))
 }
 
 /// The first digits of the text's SHA-1, which redis-rs offers only as the hash of a script. An owner token itself would

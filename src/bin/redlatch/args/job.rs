@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use redlatch::internals::config::time;
 
 use super::Options;
-use crate::{enclosing::PassedNodes, exit, output::holder};
+use crate::{enclosing::JobNodes, exit, output::holder};
 
 const RUN_EXAMPLES: &str = "\
 Examples:
@@ -185,12 +185,11 @@ impl JobArgs {
         self.holder.clone().unwrap_or_else(holder::default_name)
     }
 
-    /// The nodes for the job's `REDLATCH_NODES`, or `None` if the variable is to be removed.
-    pub(crate) fn nodes<'a>(&self, options: &'a Options) -> Option<PassedNodes<'a>> {
+    pub(crate) fn nodes<'a>(&self, options: &'a Options) -> JobNodes<'a> {
         // An operator who keeps passwords in a file does not want them in the environment of every job.
         let is_hidden = self.hide_nodes || options.nodes_file.is_some() && !self.pass_nodes;
         let has_prefix = options.key_prefix.as_ref().is_some_and(|prefix| !prefix.is_empty());
-        (!is_hidden).then_some(PassedNodes { urls: &options.nodes, has_prefix })
+        JobNodes { urls: &options.nodes, has_prefix, is_passed_on: !is_hidden }
     }
 }
 

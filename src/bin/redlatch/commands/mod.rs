@@ -74,12 +74,16 @@ fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login
     cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
     let login = cli.options.access.load_login()?;
     let manager = config::build_manager(cli, &login)?;
-    match &cli.options.lost_prefix {
-        Some(lost) if !matches!(cli.task, Task::Doctor) => {
-            Err(Failure::Usage(lost.message(config::KEY_PREFIX_OPTION)))
+    if let Some(lost) = &cli.options.lost_prefix {
+        let message = lost.message(config::KEY_PREFIX_OPTION);
+        // These two use no key, and `doctor` reports the prefix as a finding.
+        match cli.task {
+            Task::Doctor => {}
+            Task::Ping => reporter.warn_about_setting(message),
+            _ => return Err(Failure::Usage(message)),
         }
-        _ => Ok((manager, login)),
     }
+    Ok((manager, login))
 }
 
 async fn run_task(cli: Cli, manager: &LockManager, reporter: &Reporter) -> u8 {
