@@ -48,7 +48,14 @@ const TRUNCATED_PASSWORD: UrlError = UrlError::new(
 const FALSE_VALUES: &[&str] = &["", "0", "disable", "disabled", "false", "no", "none", "off"];
 
 /// The normalized names by which other clients select a database. They are ignored if they name no other database.
-const OTHER_DATABASE_NAMES: [&str; 2] = ["dbindex", "defaultdatabase"];
+const OTHER_DATABASE_NAMES: [&str; 3] = ["dbindex", "defaultdatabase", "virtualhost"];
+
+/// The normalized names by which other clients name certificate files, and the settings that replace them.
+const CERTIFICATE_NAMES: [(&str, &str); 3] = [
+    ("sslcacerts", "REDLATCH_TLS_CA or `Node::with_ca`"),
+    ("sslcertfile", "REDLATCH_TLS_CERT or `Node::with_client_certificate`"),
+    ("sslkeyfile", "REDLATCH_TLS_KEY or `Node::with_client_certificate`"),
+];
 
 /// Collects the connection settings while a URL is parsed.
 pub(super) struct SettingsBuilder {
@@ -183,13 +190,15 @@ impl SettingsBuilder {
                  before you move locks there"
             )));
         }
-        match self.other_databases.iter().find(|(_, other)| i64::from(*other) != database) {
-            Some((name, _)) => Err(UrlError::from(format!(
-                "the parameter `{name}` is not supported; remove it to keep the locks in database {database}, and stop all \
-                 hosts before you move them to another"
-            ))),
-            None => Ok(()),
-        }
+        let mut others = self.other_databases.iter();
+        let Some((name, other)) = others.find(|(_, other)| i64::from(*other) != database) else {
+            return Ok(());
+        };
+        let form = if self.scheme == Scheme::Socket { "db=" } else { "/" };
+        Err(UrlError::from(format!(
+            "the parameter `{name}` is not supported; remove it to keep the locks in database {database}, or select database \
+             {other} with {form}{other} instead, but stop all hosts before you move locks there"
+        )))
     }
 
     /// Ignores the fragment, which some clients use to disable certificate checks (`#insecure`). A number is rejected,
@@ -220,7 +229,10 @@ impl SettingsBuilder {
         {
             return Err(UrlError::from(format!("the parameter `{name}` is not supported; {hint}")));
         }
-        self.ignored_parts.push(format!("the parameter `{name}`").into());
+        let replacement = CERTIFICATE_NAMES.iter().find(|(other, _)| *other == normalized_name);
+        let advice = replacement.map(|(_, settings)| format!("; use {settings} instead"));
+        self.ignored_parts
+            .push(format!("the parameter `{name}`{}", advice.unwrap_or_default()).into());
         Ok(())
     }
 

@@ -183,6 +183,32 @@ fn parameter_error_includes_name_but_not_value() {
 }
 
 #[test]
+fn database_parameter_of_other_client_is_refused_with_form_that_selects_it() {
+    for name in ["dbindex", "defaultDatabase", "virtual_host"] {
+        for (base, form) in [("redis://a?", "/5"), ("unix:///a.sock?", "db=5")] {
+            let message = error_message(&format!("{base}{name}=5"));
+            assert!(message.contains(name) && message.contains(form), "{message}");
+            assert_eq!(ignored(&format!("{base}{name}=0")), format!("the parameter `{name}`"));
+        }
+        assert_eq!(settings(&format!("unix:///a.sock?db=5&{name}=5")).db(), 5);
+    }
+}
+
+#[cfg(feature = "tls-rustls")]
+#[test]
+fn warning_about_certificate_parameter_names_its_replacement() {
+    for (name, variable, method) in [
+        ("ssl_ca_certs", "REDLATCH_TLS_CA", "with_ca"),
+        ("ssl_certfile", "REDLATCH_TLS_CERT", "with_client_certificate"),
+        ("ssl_keyfile", "REDLATCH_TLS_KEY", "with_client_certificate"),
+    ] {
+        let ignored = ignored(&format!("rediss://a?{name}=/hunter"));
+        assert!([name, variable, method].iter().all(|it| ignored.contains(it)), "{ignored}");
+        assert!(!ignored.contains("hunter"), "{ignored}");
+    }
+}
+
+#[test]
 fn harmless_unknown_parts_are_ignored_with_warning() {
     for (url, part) in [
         ("redis://ann@b", "username without a password"),
