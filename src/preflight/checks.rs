@@ -22,7 +22,8 @@ pub(super) static SAME_SERVER: Check = Check {
     severity: Severity::Critical,
     consequence: "one server has several votes, so a single failure can stop all locks or let in a second holder",
     advice: with_moving_rule!(
-        "list each server once, and use servers that are independent of one another"
+        "list each server once, and use servers that are independent of one another; the Sentinels of one master, or the \
+         servers of one cluster, belong in one URL"
     ),
 };
 pub(super) static NOT_MASTER: Check = Check {

@@ -74,3 +74,18 @@ async fn assert_warns_of(master: &Server, cluster: &Cluster, url: &str) {
 async fn doctor(url: &str, args: &[&str]) -> Finished {
     run_on(&[], &[&["--nodes", url, "doctor"], args].concat()).await
 }
+
+#[tokio::test]
+async fn one_url_for_each_server_of_cluster_is_refused_with_advice_to_join_them() {
+    let cluster = Cluster::with_masters(3);
+    let nodes = format!(
+        "--nodes=redis-cluster://{}",
+        cluster.addresses().replace(',', ",redis-cluster://")
+    );
+    run_on(&[], &[&nodes, "run", "-n", "k", "true"])
+        .await
+        .assert_code(64)
+        .assert_stderr("in one URL");
+    let report = run_on(&[], &[&nodes, "doctor", "--json"]).await;
+    report.assert_code(78).assert_stdout("in one URL");
+}
