@@ -15,7 +15,7 @@ pub(crate) enum ValueForm {
     Readers,
     /// It only begins like a list of readers, as the first bytes of a long one do.
     PartialReaders,
-    /// A kept or done mark, followed by an owner token. A first byte of 1 alone is no mark, because a bitmap can begin with it too.
+    /// A kept or done mark, followed by an owner token that is text. A bitmap can begin with the bytes of a mark too.
     Marked(TokenForm),
     /// A generated owner token, followed by [`KEPT_SUFFIX`].
     Suffixed,
@@ -43,7 +43,10 @@ impl ValueForm {
             return ReaderList::parse(value).map_or(Self::PartialReaders, |_| Self::Readers);
         }
         if let Some(owner) = value.unmarked() {
-            return Self::Marked(TokenForm::of(&owner));
+            return match TokenForm::of(&owner) {
+                TokenForm::Other if is_binary(owner.as_str()) => Self::Plain(TokenForm::Other),
+                token => Self::Marked(token),
+            };
         }
         let before_suffix = value.as_str().strip_suffix(KEPT_SUFFIX);
         match before_suffix.map(|owner| TokenForm::of(&OwnerToken::from_stored(owner.as_bytes()))) {
@@ -90,6 +93,13 @@ pub fn host_and_pid(token: &str) -> Option<&str> {
     (!host.is_empty() && is_number && is_uuid(secret)).then_some(name)
 }
 
+/// Whether the stored bytes of `text` include a control character other than white space, or are not UTF-8.
+fn is_binary(text: &str) -> bool {
+    text.contains(|c: char| {
+        c.is_control() && !c.is_whitespace() || c == char::REPLACEMENT_CHARACTER
+    })
+}
+
 /// Whether `text` is a version 4 UUID without hyphens.
 fn is_uuid(text: &str) -> bool {
     is_generated_secret(text)
@@ -120,6 +130,9 @@ mod tests {
             ("\u{1}", Plain(Other)),
             ("\u{1}\u{1}", Plain(Other)),
             ("\u{1}\u{1}\u{1}a", Plain(Other)),
+            ("\u{1}\0\u{8}", Plain(Other)),
+            ("\u{1}\u{fffd}", Plain(Other)),
+            ("\u{1}worker-7\n", Marked(Other)),
         ] {
             let stored = value.replace("UUID", OwnerToken::random().as_str());
             assert_eq!(

@@ -39,7 +39,8 @@ async fn value_without_evidence_of_lock_is_deleted_only_with_foreign() {
         ("readers \u{1}digest", &[EXPIRY]),
         // Bitmaps.
         ("\u{1}", &[NOTHING, EXPIRY, COUNTER]),
-        ("\u{1}\u{1}\u{4}", &[NOTHING, EXPIRY]),
+        ("\u{1}\u{1}\u{4}", &[NOTHING, EXPIRY, COUNTER]),
+        ("\u{1}\0\u{8}", &[NOTHING, EXPIRY, COUNTER]),
     ] {
         for setup in setups {
             store(&servers, value, setup);
@@ -90,7 +91,7 @@ async fn value_with_evidence_of_lock_is_deleted() {
 #[tokio::test]
 async fn bitmap_with_expiry_is_not_shown_as_mark() {
     let servers = [Server::start()];
-    for value in ["\u{1}", "\u{1}\u{1}", "\u{1}\u{1}\u{1}"] {
+    for value in ["\u{1}", "\u{1}\u{1}", "\u{1}\u{1}\u{1}", "\u{1}\0\u{8}", "\u{1}\u{1}\u{8}"] {
         store(&servers, value, EXPIRY);
         let shown = run_on(&servers, &["inspect", "k"]).await;
         shown.assert_stdout("k is held by \u{fffd}");

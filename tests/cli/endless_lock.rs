@@ -81,3 +81,13 @@ async fn lock_without_expiry_is_not_shown_as_renewed() {
     holder.signal(rustix::process::Signal::TERM);
     holder.finish().await;
 }
+
+#[tokio::test]
+async fn run_stops_at_data_that_begins_like_done_mark() {
+    let servers = [Server::start()];
+    store(&servers, "\u{1}\u{1}worker-7", NOTHING);
+    assert_code(&servers, &[], 0).await;
+    let skipped = run_on(&servers, &["run", "--once", "1h", "k", "true"]).await;
+    skipped.assert_code(78).assert_stderr("may be application data");
+    assert!(!skipped.err.contains("redlatch break"), "{skipped:?}");
+}

@@ -44,7 +44,10 @@ const DESCRIPTIONS: &[(u8, &str)] = &[
         HELD,
         "run: the lock is held (see -E); break: foreign, unbreakable, declined, or other holder",
     ),
-    (CONFIG, "doctor: a critical problem was found; run: no expiry, or a done mark lasts too long"),
+    (
+        CONFIG,
+        "doctor: a critical problem was found; run: a key has no expiry, or its mark is too old",
+    ),
     (NOT_EXECUTABLE, "run, lead: the command cannot be executed"),
     (NOT_FOUND, "run, lead: the command was not found"),
     (

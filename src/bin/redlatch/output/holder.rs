@@ -51,6 +51,8 @@ struct Details {
     may_be_renewed: bool,
     /// Whether the key may not be a lock at all: it has no expiry, and `break` refuses it.
     may_be_data: bool,
+    /// Whether the scripts take the value for a done mark, even if it may be data.
+    acts_as_done_mark: bool,
 }
 
 impl HolderInfo {
@@ -72,6 +74,7 @@ impl HolderInfo {
                 is_renewed: status.is_renewed(),
                 may_be_renewed,
                 may_be_data: status.may_be_data(),
+                acts_as_done_mark: status.is_done(),
             },
         })
     }
@@ -79,6 +82,10 @@ impl HolderInfo {
     /// Whether readers hold the lock.
     pub(crate) const fn is_shared(&self) -> bool {
         !self.readers.is_empty()
+    }
+
+    pub(crate) const fn acts_as_done_mark(&self) -> bool {
+        self.details.acts_as_done_mark
     }
 
     /// Whether `label` is that of the holder, or of one of the readers.

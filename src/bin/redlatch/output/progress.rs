@@ -102,6 +102,11 @@ impl<'a> Progress<'a> {
         self.has_seen_running.load(Ordering::Relaxed)
     }
 
+    /// Updates [`has_seen_running`](Self::has_seen_running) without a report.
+    pub(crate) async fn poll(&self) {
+        self.blockers().await;
+    }
+
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
     /// The caller must poll its acquire before this future.
     pub(crate) async fn run<T>(&self, stop_reason: impl Fn(&HolderInfo) -> Option<T>) -> T {
@@ -131,7 +136,6 @@ impl<'a> Progress<'a> {
             }
             if let Some(blocker) = &current {
                 self.has_reported.store(true, Ordering::Relaxed);
-                self.has_seen_running.fetch_or(!blocker.holder.done, Ordering::Relaxed);
                 let summary = blocker.holder.summary();
                 let is_repeat = last_report.as_ref().is_some_and(|(last, reported_at)| {
                     *last == summary && reported_at.elapsed() < REMINDER_INTERVAL
@@ -159,6 +163,7 @@ impl<'a> Progress<'a> {
         let inspect = async |key: &String| {
             let status = self.manager.inspect(key).await.ok()?;
             let holder = HolderInfo::from_status(&status)?;
+            self.has_seen_running.fetch_or(!status.is_done(), Ordering::Relaxed);
             let remaining = holder.expires_in_ms.map(Duration::from_millis);
             let may_join = self.is_reader && holder.is_shared();
             Some(Blocker {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use redlatch::{
     Error, LockAnyRequest, LockGuard, LockManager, LockRequest, Node, Once,
     internals::DEFAULT_OUTAGE_TIMEOUT,
@@ -27,13 +28,20 @@ pub(super) async fn acquire(
 ) -> Result<LockGuard, NotAcquired> {
     let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
     let request = build_request(run, manager, reporter)?;
+    let report_wait = async {
+        // The reports begin only after a delay, and the run may have ended by then.
+        let check_running = async {
+            if run.once.is_some() && run.wait.is_some() {
+                progress.poll().await;
+            }
+        };
+        join(check_running, progress.run(|holder| blocking_done_mark(run, holder))).await.1
+    };
     let result = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
         result = Box::pin(acquire_request(run, &request, manager, options)) => result,
-        done = progress.run(|holder| blocking_done_mark(run, holder)) => {
-            return Err(NotAcquired::MarkedDone(Box::new(done)));
-        }
+        done = Box::pin(report_wait) => return Err(NotAcquired::MarkedDone(Box::new(done))),
     };
     let guard = result.map_err(|not_acquired| match not_acquired {
         NotAcquired::Done { retry_after, .. } => {
@@ -52,7 +60,7 @@ pub(super) async fn acquire(
 /// applies only without `--once` and `--permits`. With `--once`, the acquire itself returns when it finds a mark.
 fn blocking_done_mark(run: &Run, holder: &HolderInfo) -> Option<HolderInfo> {
     let is_plain = run.once.is_none() && run.permits.is_none();
-    (is_plain && holder.done).then(|| holder.clone())
+    (is_plain && holder.acts_as_done_mark()).then(|| holder.clone())
 }
 
 /// Builds the request. The renewal interval is short enough for two renewals before the grace period starts, which is

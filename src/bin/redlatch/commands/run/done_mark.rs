@@ -61,6 +61,13 @@ pub(super) async fn report_done(
 ///
 /// A long mark of a recent run is accepted, so that `--once` can be shortened host by host.
 fn impossible_mark_message(run: &Run, status: &LockStatus, options: &Options) -> Option<String> {
+    if status.is_done() && status.may_be_data() {
+        return Some(format!(
+            "skipped {}, whose value begins like a done mark, but has no expiry and may be application data: check the key \
+             prefix, or use another key",
+            format::printable(&run.key),
+        ));
+    }
     let marks: Vec<_> = status.votes().iter().filter(|vote| vote.is_done()).collect();
     if !marks.is_empty() && marks.iter().all(|mark| mark.expires_in().is_none()) {
         return Some(format!(
