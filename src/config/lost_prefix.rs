@@ -69,7 +69,7 @@ impl LostPrefix {
 }
 
 /// Whether `prefix` has a `#` at its start or beside white space. Parsers of env files disagree on what they strip there.
-fn has_comment(prefix: &str) -> bool {
+pub(super) fn has_comment(prefix: &str) -> bool {
     prefix.match_indices('#').any(|(index, sign)| {
         let (before, after) = (&prefix[..index], &prefix[index + sign.len()..]);
         before.is_empty()
@@ -103,7 +103,7 @@ impl Display for LostPrefix {
                 write!(f, "{} has an unexpanded variable, {name}", KEY_PREFIX.name)
             }
             Self::Comment => {
-                write!(f, "{} contains a comment, which some env file parsers do not strip", KEY_PREFIX.name)
+                write!(f, "{} contains a comment, which needs a line of its own in an env file", KEY_PREFIX.name)
             }
             Self::NotInherited => f.write_str(
                 "no key prefix is set, but the variable INSIDE_REDLATCH comes from a redlatch that has one on these servers",

@@ -66,6 +66,9 @@ pub fn odd_prefix(prefix: &str) -> Option<&'static str> {
     let quotes = ['"', '\''];
     if prefix.contains(['\r', '\n']) {
         Some("contains a line break")
+    } else if lost_prefix::has_comment(prefix) {
+        // It is a lost prefix, whatever quotes the comment has.
+        None
     } else if prefix.starts_with(quotes) || prefix.ends_with(quotes) {
         Some("begins or ends with a quote")
     } else {

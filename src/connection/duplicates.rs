@@ -257,8 +257,8 @@ mod tests {
     async fn duplicate_at_startup_excludes_all_nodes() {
         let detector = detector(3);
         let result = check_all(&detector, &[&["a"], &["b"], &["a"]]).await;
-        let problem = "n0:6379 and n2:6379 are the same server; the Sentinels of one master, or the servers of one cluster, \
-                       belong in one URL, for good";
+        let problem = "n0:6379 and n2:6379 are the same server; list each server once, with the Sentinels of one \
+                       master or the servers of one cluster in one URL, for good";
         assert_eq!(result, vec![Some(problem.to_owned()); 3]);
         assert_eq!(check_node(&detector, 1, &["b"]).await.unwrap(), problem, "the error persists");
         assert_eq!(check_node(&detector, 2, &["c"]).await, None, "the duplicate is gone");

@@ -102,7 +102,7 @@ impl Search<'_> {
         let reached = connected_masters(&temporary).await?;
         let masters = self.check_masters(&temporary, &reached, Comparison::Counts).await?;
         // redis-rs finds a new or restarted master only through a key, so after these reads, the next search usually needs no second
-        // connection. A server that has left the cluster replies with `CLUSTERDOWN`, which has `outdated` replaced after all.
+        // connection. A server that has left the cluster replies with `CLUSTERDOWN`, on which `outdated` is replaced.
         let keys = masters.keys_on_missing(self.prefix(), connected);
         let reads: Vec<_> = keys.iter().map(|key| read_first_bytes(key, 1)).collect();
         // A redirect refreshes the slots, and locks would wait meanwhile for any master that is unreachable.

@@ -4,7 +4,7 @@ use crate::cluster_fixture::Cluster;
 use crate::process::{Finished, redlatch, run, run_on};
 use crate::support::Server;
 
-const MISTAKES: [(&str, &str); 17] = [
+const MISTAKES: [(&str, &str); 18] = [
     ("REDLATCH_PREFIX", "app:"),
     ("redlatch_key_prefix", "app:"),
     ("\u{feff}REDLATCH_KEY_PREFIX", "app:"),
@@ -12,6 +12,7 @@ const MISTAKES: [(&str, &str); 17] = [
     ("REDLATCH_KEY_PREFIX", "app:$(STAGE):"),
     ("REDLATCH_KEY_PREFIX", "$STAGE:"),
     ("REDLATCH_KEY_PREFIX", "#optional"),
+    ("REDLATCH_KEY_PREFIX", "# such as 'app:'"),
     ("REDLATCH_KEY_PREFIX", "app: #ours"),
     ("REDLATCH_KEY_PREFIX", "app:\t#ours"),
     ("REDLATCH_KEY_PREFIX", "app:# ours"),

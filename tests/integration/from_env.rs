@@ -82,7 +82,7 @@ async fn lost_prefix_is_config_error_unless_program_sets_prefix() {
         ("REDLATCH_PREFIX", "app:", ""),
         ("REDLATCH_KEY_PREFX", "app:", ""),
         ("REDLATCH_KEY_PREFIX", "  # optional", "# optional"),
-        ("REDLATCH_KEY_PREFIX", "app: # ours", "app: # ours"),
+        ("REDLATCH_KEY_PREFIX", "'app:' # ours", "'app:' # ours"),
         ("REDLATCH_KEY_PREFIX", "${STAGE}:", "${STAGE}:"),
         ("REDLATCH_KEY_PREFIX", "app:$(STAGE):", "app:$(STAGE):"),
     ] {

@@ -99,8 +99,8 @@ impl<'a> FindingView<'a> {
             check: "key-prefix",
             node: None,
             problem,
-            consequence: "this host would not share the locks of a host with the intended prefix, so the other \
-                          subcommands exit with 64",
+            consequence: "this host would not share the locks of a host with the intended prefix, so the \
+                          subcommands that use keys exit with 64",
             advice,
         }
     }
