@@ -130,7 +130,7 @@ def trials(url, socket, down):
     yield "run-down", False, ["run", "%K", "--nodes", down[0], *sh("true")], {}
     yield "run-variables", False, ["run", "%K", *sh('test "$REDLATCH_KEY" = %K && test "$REDLATCH_FENCING_TOKEN" -gt 1 && echo both')], {}
     yield "run-inside-run", False, ["run", "%K", *sh("redlatch run %K-inner -- echo inner")], {}
-    yield "run-key-prefix", False, ["--key-prefix", "p:", "run", "%K", *sh("redlatch --nodes " + url + " inspect p:%K")], {}
+    yield "run-key-prefix", False, ["--key-prefix", "p:", "run", "%K", *sh("redlatch --key-prefix= --nodes " + url + " inspect p:%K")], {}
     yield "run-key-prefix-variable", False, ["run", "%K", *sh("true")], {"REDLATCH_KEY_PREFIX": "p:"}
     yield "run-settings", False, ["--node-timeout", "1s", "--restart-quarantine", "1s", "run", "--ttl", "1s", "%K", *sh("true")], {}
     yield "run-leftovers-json", False, ["run", "--json", "%K", *sh("sleep 30 & true")], {}
