@@ -101,13 +101,9 @@ impl Search<'_> {
         temporary.connect().await;
         let reached = connected_masters(&temporary).await?;
         let masters = self.check_masters(&temporary, &reached, Comparison::Counts).await?;
-        // redis-rs finds a new or restarted master only through a key, so after these reads, the next search usually needs no second
-        // connection. A server that has left the cluster replies with `CLUSTERDOWN`, on which `outdated` is replaced.
-        let keys = masters.keys_on_missing(self.prefix(), connected);
-        let reads: Vec<_> = keys.iter().map(|key| read_first_bytes(key, 1)).collect();
         // A redirect refreshes the slots, and locks would wait meanwhile for any master that is unreachable.
-        if !reads.is_empty() && masters.check_prefix("", &reached, Comparison::Counts).is_ok() {
-            let _ignored = outdated.query(&reads).await;
+        if masters.check_prefix("", &reached, Comparison::Counts).is_ok() {
+            follow_redirects(outdated, &masters.keys_on_missing(self.prefix(), connected)).await;
         }
         self.scan_servers(&temporary, reached.into_iter().map(Some).collect()).await
     }
@@ -215,6 +211,15 @@ impl Search<'_> {
             escape.into_iter().chain([c])
         });
         escaped.chain(self.pattern.chars()).collect()
+    }
+}
+
+/// Reads `keys` and ignores the result. redis-rs finds a new or restarted master only through a key, so the next search then usually
+/// needs no second connection. A server that has left the cluster replies with `CLUSTERDOWN`, and the connection is replaced.
+async fn follow_redirects(connection: &ManagedConnection, keys: &[String]) {
+    let reads: Vec<_> = keys.iter().map(|key| read_first_bytes(key, 1)).collect();
+    if !reads.is_empty() {
+        let _ignored = connection.query(&reads).await;
     }
 }
 
