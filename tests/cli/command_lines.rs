@@ -108,7 +108,7 @@ async fn connection_options_and_variables_are_accepted() {
         ("redlatch doctor", 0, ""),
         ("redlatch doctor --json", 0, ""),
         (
-            "redlatch --key-prefix p: run k redlatch --key-prefix= inspect p:k",
+            "redlatch --key-prefix p: run k redlatch --key-prefix= --nodes $SERVER inspect p:k",
             0,
             "p:k is held by ",
         ),

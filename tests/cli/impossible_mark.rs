@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::process::{Finished, Running, redlatch, run_on};
-use crate::support::{Server, eventually};
+use crate::support::{Fixture, Server};
 
 /// The mark and the counter of a run that started in April 2024.
 const OLD_MARK: &str = "\u{1}\u{1}db1/\u{1}f2bc3137e9a84dc9827c5e7d57a8807f";
@@ -131,15 +131,15 @@ async fn mark_of_run_that_was_seen_running_exits_0_whatever_its_age() {
 /// The run ends before the standby has reported its wait.
 #[tokio::test]
 async fn mark_of_run_that_ends_at_start_of_wait_exits_0() {
-    let servers = [Server::start()];
+    let fixture = Fixture::with_servers(1);
+    let servers = fixture.servers();
     let job = ["run", "--once", "1h", "k", "sh", "-c", "echo started; read line || true"];
     let (input, end_job) = std::io::pipe().unwrap();
-    let mut holder = Running::start(redlatch(&servers, &job).stdin(input));
+    let mut holder = Running::start(redlatch(servers, &job).stdin(input));
     holder.next_stdout_line().await;
     let args = ["run", "--once", "1ms", "--wait", "1h", "k", "false"];
-    let standby = Running::start(&mut redlatch(&servers, &args));
-    let subscribers = || servers[0].query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k}:released"]).1;
-    eventually("the standby waits", async || subscribers() > 0).await;
+    let standby = Running::start(&mut redlatch(servers, &args));
+    fixture.wait_for_subscriber("k").await;
     drop(end_job);
     holder.finish().await.assert_code(0);
     standby.finish().await.assert_code(0);
