@@ -23,17 +23,17 @@ impl LockStatus {
     /// Whether the holder's value is a lock or a mark for which no node has an expiry. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_endless_lock(&self) -> bool {
+    pub fn is_lock_without_expiry(&self) -> bool {
         self.readers.is_empty()
             && self.has_lock_evidence()
             && self.holder_votes().all(|vote| vote.expires_in().is_none())
     }
 
-    /// Whether the holder's value is a kept or done mark, and does not merely begin like one. Only for the CLI.
+    /// Whether the holder's value has the form of a kept or done mark, and not only its first bytes. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_plausible_mark(&self) -> bool {
-        !self.may_be_data() && self.holder_votes().any(NodeVote::is_plausible_mark)
+    pub fn has_form_of_mark(&self) -> bool {
+        self.holder_votes().any(NodeVote::has_form_of_mark)
     }
 
     /// The votes that have the holder's value. A shared lock has none.
@@ -69,10 +69,10 @@ impl NodeVote {
         self.value().is_some() && self.expires_in().is_none() && !self.has_lock_evidence()
     }
 
-    /// Like [`LockStatus::is_plausible_mark`], for this node. Only for the CLI.
+    /// Like [`LockStatus::has_form_of_mark`], for this node. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_plausible_mark(&self) -> bool {
-        matches!(self.value().map(ValueForm::of), Some(ValueForm::Marked(_))) && !self.may_be_data()
+    pub fn has_form_of_mark(&self) -> bool {
+        matches!(self.value().map(ValueForm::of), Some(ValueForm::Marked(_)))
     }
 }

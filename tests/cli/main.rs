@@ -38,7 +38,6 @@ mod daemons;
 mod descendants;
 mod doctor;
 mod doctor_cluster;
-mod endless_lock;
 mod exit_codes;
 mod impossible_mark;
 mod inherited;
@@ -48,6 +47,7 @@ mod lead;
 #[cfg(target_os = "linux")]
 mod leftovers;
 mod list;
+mod lock_without_expiry;
 mod loss;
 mod lost_prefix;
 mod messages;

@@ -195,7 +195,7 @@ impl HoldState {
     pub(crate) fn from_status(status: &LockStatus) -> Self {
         match () {
             () if status.may_be_data() => Self::Data,
-            () if !status.is_plausible_mark() => Self::Held,
+            () if !status.has_form_of_mark() => Self::Held,
             () if status.is_done() => Self::Done,
             () => Self::Kept,
         }
@@ -204,7 +204,7 @@ impl HoldState {
     pub(crate) fn from_vote(vote: &NodeVote) -> Self {
         match () {
             () if vote.may_be_data() => Self::Data,
-            () if !vote.is_plausible_mark() => Self::Held,
+            () if !vote.has_form_of_mark() => Self::Held,
             () if vote.is_done() => Self::Done,
             () => Self::Kept,
         }

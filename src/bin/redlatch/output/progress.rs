@@ -103,7 +103,7 @@ impl<'a> Progress<'a> {
     }
 
     /// Updates [`has_seen_running`](Self::has_seen_running) without a report.
-    pub(crate) async fn poll(&self) {
+    pub(crate) async fn check_if_running(&self) {
         self.blockers().await;
     }
 

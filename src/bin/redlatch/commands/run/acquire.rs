@@ -32,7 +32,7 @@ pub(super) async fn acquire(
         // The reports begin only after a delay, and the run may have ended by then.
         let check_running = async {
             if run.once.is_some() && run.wait.is_some() {
-                progress.poll().await;
+                progress.check_if_running().await;
             }
         };
         join(check_running, progress.run(|holder| blocking_done_mark(run, holder))).await.1

@@ -78,7 +78,7 @@ fn impossible_mark_message(run: &Run, status: &LockStatus, options: &Options) ->
     }
     let age = min_success_age(run, status, &marks).filter(|_| status.is_done())?;
     let excess = age.checked_sub(run.once?)?;
-    // Without these two, the age may include the run itself, or is only assumed.
+    // Without `--max-hold`, the age includes the run itself. Without the run's start, it is only assumed.
     let is_age_certain = run.max_hold.is_some() && status.taken_at().is_some();
     long_mark_message(run, status.expires_in(), options).or_else(|| {
         (is_age_certain && excess > MARK_TOLERANCE).then(|| {

@@ -201,7 +201,7 @@ async fn report_not_acquired(
     reporter: &Reporter,
 ) -> u8 {
     let status = manager.inspect(key).await.ok();
-    if let Some(message) = status.clone().and_then(|it| endless_lock_message(key, it, options)) {
+    if let Some(message) = status.clone().and_then(|it| no_expiry_message(key, it, options)) {
         reporter.emit(&Event::failed(message, exit::CONFIG));
         return exit::CONFIG;
     }
@@ -214,8 +214,8 @@ async fn report_not_acquired(
 }
 
 /// An error message if the key never expires, so that every later run would be refused too, and `break` would free it.
-fn endless_lock_message(key: &str, status: LockStatus, options: &Options) -> Option<String> {
-    with_possible_holder(key, status).ok()?.is_endless_lock().then(|| {
+fn no_expiry_message(key: &str, status: LockStatus, options: &Options) -> Option<String> {
+    with_possible_holder(key, status).ok()?.is_lock_without_expiry().then(|| {
         format!(
             "did not acquire {}, whose key has no expiry, as after copying the data; if its holder has ended, {}",
             format::printable(key),
