@@ -358,6 +358,11 @@ impl Claim {
         }
     }
 
+    /// Records that the release is about to be sent on a retired connection to `node` too.
+    pub(crate) fn record_undo(&self, node: usize) {
+        lock(&self.inner).state.node_states[node].has_undo = true;
+    }
+
     /// Records that no further release will be sent, and wakes the tasks that wait for the release.
     pub(crate) fn finish(&self) {
         let mut inner = lock(&self.inner);

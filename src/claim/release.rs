@@ -237,7 +237,7 @@ impl ClaimState {
         }
     }
 
-    /// Whether the key was deleted by this release, or by an earlier try whose reply was lost.
+    /// Whether the key was deleted by this release, or by an earlier try: an undo, or a release whose reply was lost.
     ///
     /// If a retry finds the key of a valid lock missing, either the earlier try deleted it or the node lost its data.
     /// The fencing counter distinguishes the two cases, because a node that lost its data has also lost its counter. An
@@ -265,7 +265,7 @@ impl ClaimState {
             }
             token => token.is_some_and(|token| counter >= token),
         };
-        let is_retry = node_state.release == ReleaseState::Unconfirmed;
+        let is_retry = node_state.release == ReleaseState::Unconfirmed || node_state.has_undo;
         release.was_valid && is_retry && node_data_survived && !self.marks_done()
     }
 

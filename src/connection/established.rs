@@ -157,6 +157,7 @@ impl Connection {
         if pipeline.status.is_broken() || !pipeline.take_needs_undo(release.claim.id) {
             return;
         }
+        release.claim.record_undo(self.context.index);
         self.push(&mut pipeline, OutgoingRequest::Command(release.to_undo()));
         let waker = pipeline.write_or_wake();
         drop(pipeline);

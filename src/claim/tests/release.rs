@@ -445,3 +445,16 @@ async fn failed_undo_requires_release_retry() {
         ReleaseProgress::default()
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn missing_key_after_undo_counts_as_deleted_unless_counter_is_gone() {
+    for (reply, was_ours) in [(GONE, true), (GONE_NO_COUNTER, false)] {
+        let claim = held_by_all();
+        let round = release(&claim);
+        for node in 0..3 {
+            claim.record_undo(node);
+            record_release(&claim, round, node, reply);
+        }
+        assert_eq!(was_held(&claim), Some(was_ours));
+    }
+}
