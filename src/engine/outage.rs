@@ -1,5 +1,7 @@
 //! Outage detection. A round shows an *outage* if so many nodes fail that a majority cannot reply.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use crate::{claim::tally::RoundSummary, error::Error};
@@ -20,7 +22,7 @@ pub(crate) enum QuorumHealth {
 /// An ongoing outage.
 #[derive(Clone, Debug)]
 pub(crate) struct Outage {
-    /// The start of the first round that did not reach a majority.
+    /// See [`QuorumHealth::since`].
     pub(crate) started: Instant,
     /// The replies and errors of the latest round that did not reach a majority.
     pub(crate) summary: RoundSummary,
@@ -42,6 +44,18 @@ impl QuorumHealth {
         } else {
             Self::Unknown
         }
+    }
+
+    /// When the outage began, if a round that began at `started` has just shown one.
+    ///
+    /// The caller's runtime may have stalled during the round, which must not use up the outage patience. So a lost connection
+    /// counts from now, and any other failure from at most a node timeout ago.
+    pub(crate) fn since(&self, started: Instant, node_timeout: Duration) -> Instant {
+        let Self::Outage(summary) = self else { return started };
+        let lost_count = summary.errors.iter().filter(|error| error.is_disconnect()).count();
+        let is_due_to_loss = summary.reached + summary.unheard + lost_count >= summary.needed;
+        let max_age = if is_due_to_loss { Duration::ZERO } else { node_timeout };
+        started + started.elapsed().saturating_sub(max_age)
     }
 
     pub(crate) const fn is_known(&self) -> bool {
@@ -77,7 +91,7 @@ pub(crate) fn is_permanent(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{io, time::Duration};
+    use std::io;
 
     use super::*;
     use crate::{error::NodeError, types::validity::majority_size};
@@ -111,6 +125,18 @@ mod tests {
         };
         assert_eq!((summary.needed, summary.reached, summary.unheard), (2, 1, 0));
         assert!(health(2, 1, &errors(1, 0)).is_outage());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_counts_from_lost_connection_or_at_most_one_node_timeout() {
+        let (started, secs) = (Instant::now(), Duration::from_secs);
+        tokio::time::advance(secs(20)).await;
+        for (lost_count, node_timeout, expected) in [(2, 3, 20), (1, 3, 17), (1, 30, 0)] {
+            let mut failures = errors(3 - lost_count, 0);
+            failures.extend(errors(lost_count, 0).into_iter().map(NodeError::into_disconnect));
+            let since = health(3, 0, &failures).since(started, secs(node_timeout));
+            assert_eq!(since - started, secs(expected));
+        }
     }
 
     #[test]

@@ -93,7 +93,8 @@ pub(super) async fn scan(
     if let Some(held_index) =
         statuses.iter().position(|status| matches!(status, SlotStatus::Held(..)))
     {
-        engine.queues.record_health(&keys[held_index], started, &health);
+        let since = health.since(started, engine.settings.node_timeout);
+        engine.queues.record_health(&keys[held_index], since, &health);
     }
     let has_majority = matches!(health, QuorumHealth::Available);
     (statuses, health, if has_majority { hung_nodes } else { params.skipped_nodes })
