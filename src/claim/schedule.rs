@@ -75,6 +75,8 @@ struct ScheduleState {
     is_renewal_pending: bool,
     /// Whether `max_hold` has ended automatic renewal, which is permanent.
     has_reached_max_hold: bool,
+    /// Whether the latest healing has started on a caller's runtime, and no renewal has followed.
+    caller_heals: bool,
 }
 
 /// The timers that the background task must create for a lock.
@@ -92,6 +94,7 @@ impl Schedule {
             has_deadline_timer: false,
             is_renewal_pending: false,
             has_reached_max_hold: false,
+            caller_heals: false,
         };
         Self { config: config.map(OnceLock::from).unwrap_or_default(), state: Mutex::new(state) }
     }
@@ -157,12 +160,20 @@ impl Schedule {
         lock(&self.state).renewal_timer == RenewalTimer::Requested
     }
 
-    /// Whether the lock lasts only if the background task runs. With an implied renewal, that is not assumed until the task
-    /// has set the lock's timers, because a program that holds its locks briefly can leave the task's runtime idle.
-    pub(crate) fn depends_on_task(&self) -> bool {
-        let state = lock(&self.state);
-        state.mode == RenewalMode::On
-            || state.mode == RenewalMode::Implied && state.renewal_timer == RenewalTimer::Set
+    /// Records that healing starts. Returns whether it belongs on the background task's runtime, because the lock lasts only if
+    /// that task runs. With an implied renewal, that is not assumed until the task has set the lock's timers, because a program
+    /// that holds its locks briefly can leave the task's runtime idle.
+    pub(crate) fn on_healing_start(&self) -> bool {
+        let mut state = lock(&self.state);
+        let depends_on_task = state.mode == RenewalMode::On
+            || state.mode == RenewalMode::Implied && state.renewal_timer == RenewalTimer::Set;
+        state.caller_heals = !depends_on_task;
+        depends_on_task
+    }
+
+    /// Returns `true` once if the latest healing has started on a caller's runtime.
+    pub(crate) fn take_caller_heals(&self) -> bool {
+        mem::take(&mut lock(&self.state).caller_heals)
     }
 
     /// Returns the timers that the background task does not have yet, and records that it has them from now on.

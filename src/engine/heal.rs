@@ -65,7 +65,7 @@ struct Job {
 pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Background) {
     let first_pass_at = Instant::now() + delay_before(0);
     let job = Job { claim: Arc::downgrade(claim), first_pass_at };
-    let is_renewed = claim.schedule.depends_on_task();
+    let is_renewed = claim.schedule.on_healing_start();
     let HealQueues { renewed, others } = &quorum.heal_queues;
     let shared_queue = if is_renewed { renewed } else { others };
     let mut queue = lock(shared_queue);
@@ -83,6 +83,14 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     let task_runtime = background.task_runtime().filter(|_| is_renewed);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
         rt::spawn(&runtime, task.run(job));
+    }
+}
+
+/// Called before each renewal. Healing that has started on a caller's runtime may be stuck there, so the renewal's replies may
+/// start it again on the background task's runtime.
+pub(super) fn on_renewal(claim: &Claim) {
+    if claim.schedule.take_caller_heals() {
+        claim.update(|state, _| state.end_healing());
     }
 }
 

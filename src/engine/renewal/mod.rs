@@ -20,6 +20,7 @@ use tokio::{
 
 use super::{
     events::{emit, emit_failed, emit_lost, emit_stopped},
+    heal,
     quorum::Quorum,
     registry::Registry,
 };
@@ -311,6 +312,7 @@ async fn renew(
     async {
         let sent_at = clock::now();
         for renewal in &mut renewals {
+            heal::on_renewal(&renewal.claim);
             renewal.extension.adjust_for_delay(sent_at.saturating_duration_since(assembled_at));
             let touch = renewal.touch_command();
             renewal.round = quorum.send_round_with(
