@@ -79,6 +79,7 @@ macro_rules! link_definitions {
             "[round trips]: crate::guide::performance#round-trips\n",
             "[rule f]: crate::guide::proofs#fencing-rule-f\n",
             "[run]: crate::guide::using#work-under-a-lock\n",
+            "[runtimes]: crate::guide::configuration#runtimes\n",
             "[sentinel]: crate::guide::configuration#cluster-and-sentinel\n",
             "[servers]: crate::guide::compatibility#servers\n",
             "[settings]: crate::guide::operations#settings-of-the-servers\n",

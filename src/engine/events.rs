@@ -26,7 +26,7 @@ const CAUSE_EXTENDED: &str =
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// The logged cause if a lock expired before its renewal began.
 const CAUSE_TASK_STALLED: &str =
-    "its renewal was due, but the background task did not run: its runtime may be blocked";
+    "its renewal was due, but the background task did not run: the process may have been paused";
 /// The logged cause if this manager has ended the lock itself.
 const CAUSE_ENDED_LOCALLY: &str = "another guard or `LockManager::release` released it";
 
@@ -92,7 +92,7 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
         (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
         (LossReason::Expired, RenewalMode::EndedByExtend) => CAUSE_EXTENDED,
         (LossReason::Expired, RenewalMode::On | RenewalMode::Implied) => {
-            "renewal did not keep it: check for a blocked runtime, an outage or `max_hold`"
+            "renewal did not keep it: check for an outage, a paused process or `max_hold`"
         }
         (_, RenewalMode::On | RenewalMode::Implied) => {
             "use `while_held` to stop the work at a loss"

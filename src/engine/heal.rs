@@ -23,7 +23,7 @@ use super::quorum::Quorum;
 use crate::{
     claim::{Claim, ClaimState, command::TouchMode, wait::Condition},
     logging,
-    rt::{self, background::Background, clock, lock, random},
+    rt::{background::Background, clock, lock, random},
     targets,
     types::{PerNode, backoff::Backoff},
 };
@@ -82,7 +82,7 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     // locks, the background task's runtime may be the idle one.
     let task_runtime = background.task_runtime().filter(|_| is_renewed);
     if let Some(runtime) = task_runtime.or_else(|| background.runtime()) {
-        rt::spawn(&runtime, task.run(job));
+        background.spawn_movable(&runtime, task.run(job));
     }
 }
 
@@ -127,7 +127,7 @@ impl HealTask {
 }
 
 impl Drop for HealTask {
-    /// Handles a runtime that shuts down. The waiting locks are left to their next extend or renewal.
+    /// Handles a runtime shutdown or a move. The waiting locks are left to their next extend or renewal.
     fn drop(&mut self) {
         if self.is_counted {
             let mut queue = lock(&self.queue);

@@ -10,6 +10,7 @@ pub(crate) mod queue;
 pub(crate) mod quorum;
 mod registry;
 mod renewal;
+mod stall_check;
 mod task;
 pub(crate) mod turn_guard;
 
@@ -22,11 +23,11 @@ use futures_util::future::join;
 use tokio::runtime::Handle;
 
 use self::{
-    group_keys::GroupKeys, queue::Queues, quorum::Quorum, registry::Registry, task::Runtimes,
-    turn_guard::Turns,
+    group_keys::GroupKeys, queue::Queues, quorum::Quorum, registry::Registry,
+    stall_check::StallCheck, task::Runtimes, turn_guard::Turns,
 };
 use crate::{
-    claim::{Claim, Progress, options::RenewalConfig, schedule::RenewalMode},
+    claim::{Claim, Progress, schedule::RenewalMode},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,
@@ -51,6 +52,7 @@ pub(crate) struct Engine {
     pub(crate) group_keys: GroupKeys,
     /// The handle to the background task, and the runtimes that the task can move to.
     runtimes: Mutex<Runtimes>,
+    stall_check: Mutex<Option<StallCheck>>,
 }
 
 impl Engine {
@@ -79,6 +81,7 @@ impl Engine {
             turns,
             group_keys: GroupKeys::default(),
             runtimes: Mutex::default(),
+            stall_check: Mutex::default(),
         }
     }
 
@@ -120,7 +123,6 @@ impl Engine {
         }
         claim.schedule.start(claim.status());
         self.schedule_renewal(claim);
-        self.settings.background.displace_woken_task();
         // The lock may have been lost since the first check.
         extend::check_held(claim)
     }
@@ -128,28 +130,22 @@ impl Engine {
     /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if renewal is not
     /// on, or if the task already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
+        // Not only with a new timer: a task that is just starting may have requested the timer first.
+        if claim.schedule.mode().is_renewed() {
+            self.ensure_stall_check(claim);
+        }
         let Some(mode) = claim.schedule.request_renewal_timer() else { return };
-        let is_task_running = if mode == RenewalMode::Implied {
-            if self.registry.defer_timers(claim) {
-                self.settings.background.displace_woken_task();
-            }
-            self.is_task_running()
+        let (is_woken, is_task_running) = if mode == RenewalMode::Implied {
+            (self.registry.defer_timers(claim), self.is_task_running())
         } else {
-            self.send_to_task(claim)
+            (true, self.send_to_task(claim))
         };
         if !is_task_running {
             // A newly started task finds the claim in the registry.
             self.ensure_task();
         }
-    }
-
-    /// If the lock is auto-renewed, yields to the runtime, so that the background task receives the newly acquired lock
-    /// before the caller can block the thread.
-    ///
-    /// An implied renewal does not yield, because inside another executor's `block_on`, tokio would never wake the caller.
-    pub(crate) async fn yield_to_renewal_task(&self, renewal: Option<&RenewalConfig>) {
-        if renewal.is_some_and(RenewalConfig::is_explicit) {
-            self.settings.background.yield_to_tasks().await;
+        if is_woken {
+            self.settings.background.displace_woken_task();
         }
     }
 
@@ -211,11 +207,8 @@ impl Engine {
                 "a blocking call would stall its async task: await `{async_method}` instead"
             )));
         }
-        // A blocking caller drives no runtime between calls, so background work needs a dedicated thread. But a
-        // background task that is already running stays on its runtime.
-        if !self.is_task_running() {
-            self.settings.background.use_dedicated_thread();
-        }
+        // A blocking caller drives no runtime between calls, so background work needs a dedicated thread.
+        self.use_dedicated_thread_unless_task_runs();
         self.settings.background.block_on(future)?
     }
 }

@@ -96,6 +96,11 @@ impl Quorum {
         self.clients.iter().for_each(NodeClient::prepare_for_exit);
     }
 
+    /// Retires the current connections, so that the next requests open new ones.
+    pub(super) fn retire_connections(&self) {
+        self.clients.iter().for_each(NodeClient::retire_connection);
+    }
+
     /// Sends `command` for `claim` to `nodes` and returns the round number. Validity is measured from `sent_at`.
     ///
     /// Replies are recorded on the claim whether or not the caller waits for them.
@@ -205,7 +210,7 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Restarts any subscriber task whose runtime has shut down.
+    /// Restarts any subscriber task that a runtime shutdown or a move has ended.
     pub(crate) fn restart_stopped_tasks(&self) {
         self.by_key.iter().flatten().for_each(NodeSubscription::ensure_subscriber_task);
     }

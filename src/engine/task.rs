@@ -2,7 +2,7 @@
 //!
 //! The task starts on the runtime where the manager is first used. When that runtime shuts down, the task moves to
 //! another runtime that the manager has been used on. If there is none, pending work stays in the registry until the
-//! next call of `ensure_task`.
+//! next call of `ensure_task`, or until the [stall check](super::stall_check) moves the task to the dedicated runtime.
 
 use std::{
     convert::Infallible,
@@ -25,7 +25,12 @@ use super::{Engine, registry::Registry, renewal::Scheduler};
 use crate::{
     claim::Claim,
     logging,
-    rt::{self, background::Background, clock, lock},
+    rt::{
+        self,
+        background::Background,
+        clock, lock,
+        task_slot::{SlotTask, TaskSlot},
+    },
     targets,
 };
 
@@ -102,6 +107,7 @@ pub(super) struct Runtimes {
 #[derive(Debug)]
 struct Inbox {
     sender: mpsc::UnboundedSender<Arc<Claim>>,
+    slot: Arc<TaskSlot>,
     /// The runtime that the task runs on.
     runtime: runtime::Id,
 }
@@ -143,12 +149,16 @@ impl Engine {
         }
     }
 
-    /// Starts the background task on `runtime`, unless it is already running, and hands it all locks that need renewal.
+    /// Starts the background task on `runtime`, unless it is already running, and hands it all locks that need renewal. If
+    /// the dedicated thread has been selected since the caller chose `runtime`, the task runs there instead.
     fn ensure_task_on(self: &Arc<Self>, runtime: &Handle) {
         let mut runtimes = lock(&self.runtimes);
         if runtimes.inbox().is_some() {
             return;
         }
+        // Under the mutex, so that a move either finds this task, or has already selected the thread.
+        let selected = self.settings.background.selected_runtime();
+        let runtime = selected.as_ref().unwrap_or(runtime);
         let (sender, receiver) = mpsc::unbounded_channel();
         // The claims own user callbacks, whose destructors must not run under the mutex. So `claims` is kept until
         // after the unlock below.
@@ -159,20 +169,40 @@ impl Engine {
                 let _sent = sender.send(claim.clone());
             }
         }
-        runtimes.inbox = Some(Inbox { sender, runtime: runtime.id() });
-        runtimes.has_warned_no_runtime = false;
-        // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` takes this
-        // mutex again.
-        drop(runtimes);
-        let task = Task {
+        let task = SlotTask::new(run(Task {
             inbox: receiver,
             engine: Arc::downgrade(self),
             registry: self.registry.clone(),
             runtime: runtime.id(),
             background: self.settings.background.clone(),
-        };
-        task.background.set_task_runtime(Some(runtime.clone()));
-        rt::spawn(runtime, run(task));
+        }));
+        self.settings.background.set_task_runtime(Some(runtime.clone()));
+        runtimes.inbox = Some(Inbox { sender, slot: task.slot().clone(), runtime: runtime.id() });
+        runtimes.has_warned_no_runtime = false;
+        // Unlock before spawning: a runtime that is shutting down drops the task at once, and `Task::drop` takes this
+        // mutex again.
+        drop(runtimes);
+        rt::spawn(runtime, task);
+    }
+
+    /// Selects the dedicated thread. A background task that is already running stays on its runtime, and under the stall check.
+    pub(super) fn use_dedicated_thread_unless_task_runs(&self) {
+        let runtimes = lock(&self.runtimes);
+        if runtimes.inbox().is_none() {
+            self.settings.background.use_dedicated_thread();
+        }
+    }
+
+    /// Restarts the background task on the dedicated runtime, which must have been selected.
+    pub(super) fn move_task_to_dedicated_runtime(self: &Arc<Self>) {
+        // Starts a task that is gone. Otherwise this records the runtime, to which the drop of the task then migrates it.
+        self.ensure_task();
+        let dedicated = self.settings.background.selected_runtime().map(|runtime| runtime.id());
+        let runtimes = lock(&self.runtimes);
+        let elsewhere = runtimes.inbox().filter(|inbox| Some(inbox.runtime) != dedicated);
+        let slot = elsewhere.map(|inbox| inbox.slot.clone());
+        drop(runtimes);
+        slot.iter().for_each(|slot| slot.end());
     }
 
     /// Restarts the background task on another known runtime after `ended_runtime` has shut down. Returns whether the
@@ -192,6 +222,11 @@ impl Engine {
     /// The runtime of the background task, if it is running.
     pub(super) fn task_runtime(&self) -> Option<runtime::Id> {
         lock(&self.runtimes).inbox().map(|inbox| inbox.runtime)
+    }
+
+    /// The slot of the background task, if it is running.
+    pub(super) fn task_slot(&self) -> Option<Arc<TaskSlot>> {
+        lock(&self.runtimes).inbox().map(|inbox| inbox.slot.clone())
     }
 
     pub(super) fn is_task_running(&self) -> bool {
@@ -222,7 +257,7 @@ impl Engine {
             logging::warn!(
                 target: targets::LOCK,
                 key = claim.key(),
-                "lock dropped after the runtime ended: it stays until its TTL is over, as will any lock dropped later; \
+                "lock dropped after the runtime ended: it may stay until its TTL is over, as may any lock dropped later; \
                  {advice}"
             );
         }

@@ -3,7 +3,7 @@
 use std::{slice::from_ref, time::Duration};
 
 use futures_util::FutureExt;
-use tokio::time::sleep;
+use tokio::{runtime::Builder, time::sleep};
 
 use super::{
     claim_guard::ClaimGuard,
@@ -15,7 +15,7 @@ use crate::{
     claim::{
         ClaimState,
         command::Command,
-        options::{ClaimOptions, Origin},
+        options::{ClaimOptions, Origin, RenewalConfig},
     },
     rt::clock,
     types::attempt_id::AttemptId,
@@ -137,7 +137,7 @@ async fn pending_release_is_retried_after_manager_is_dropped() {
 #[test]
 fn release_orphaned_by_runtime_shutdown_is_reported_once() {
     let fixture = Fixture::new(1);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let guard = runtime.block_on(fixture.lock(1_000 * SECOND));
     let claim = guard.claim().clone();
     fixture.faults[0].down();
@@ -186,9 +186,35 @@ async fn background_task_starts_only_when_needed() {
 fn blocking_first_use_selects_dedicated_runtime() {
     let fixture = Fixture::new(1);
     fixture.engine.block_on("acquire", async { Ok(()) }).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = Builder::new_current_thread().build().unwrap();
     let _entered = runtime.enter();
     assert_ne!(fixture.engine.settings.background.runtime().unwrap().id(), runtime.handle().id());
+}
+
+/// The task's runtime shuts down just after a move has selected the dedicated thread.
+#[test]
+fn background_task_that_starts_during_move_runs_on_dedicated_runtime() {
+    let (fixture, runtime) = (Fixture::new(1), || Builder::new_current_thread().build().unwrap());
+    let (engine, first, second) = (&fixture.engine, runtime(), runtime());
+    for runtime in [&first, &second] {
+        let _entered = runtime.enter();
+        engine.ensure_task();
+    }
+    engine.settings.background.start_dedicated_thread().unwrap();
+    drop(first);
+    let dedicated = engine.settings.background.runtime().unwrap();
+    assert_eq!(engine.task_runtime(), Some(dedicated.id()));
+}
+
+#[tokio::test]
+async fn lock_whose_timer_a_new_task_has_requested_gets_stall_check() {
+    let fixture = Fixture::new(1);
+    let guard = fixture.lock(600 * SECOND).await;
+    let claim = guard.claim();
+    claim.schedule.start(claim.status());
+    assert!(claim.schedule.reset_timers() && fixture.engine.stall_check.lock().unwrap().is_none());
+    fixture.engine.schedule_renewal(claim);
+    assert!(fixture.engine.stall_check.lock().unwrap().is_some());
 }
 
 #[test]

@@ -130,7 +130,7 @@ impl LockAnyRequest {
         let (spec, any) = self.build_spec_and_group()?;
         let params = AttemptParams::new(&spec, Fanout::All);
         let claim_guard = no_wait::try_acquire(&self.engine, &spec, Some(&any), params).await?;
-        Ok(into_guard(self.options.min_hold, claim_guard).await)
+        Ok(into_guard(self.options.min_hold, claim_guard))
     }
 
     /// Takes one of the locks, renews it while `work` runs, and releases it: see

@@ -85,7 +85,7 @@ use crate::{
 /// Dropping never blocks and never panics, on any thread, with or without a runtime, unless [your `tracing`
 /// subscriber](crate::guide::operations#tracing) stalls, or panics in a way that is not caught. As long as the connection stays
 /// up, the release reaches each node before any later command of the same manager, so you can take the lock again at
-/// once. If the manager's runtime has shut down, no release is sent, and the lock expires with its TTL.
+/// once. If the manager's runtime has shut down, the lock may stay until its TTL ends.
 ///
 /// On [a pool or another connection through redis-rs](crate::guide::configuration#pools), a drop's release needs the runtime:
 /// it waits while the thread blocks, and is usually lost at an exit. With several guards, an exit can lose some releases on any
@@ -277,8 +277,7 @@ impl LockGuard {
     /// `max_hold` still counts from the acquisition. Once it is reached, this method returns `Ok` for as long as the
     /// lock is valid, but the lock is not renewed again.
     ///
-    /// This method never waits for Redis, and works on any thread. Renewals run on the manager's background task, so
-    /// do not block that task's runtime.
+    /// This method never waits for Redis, and works on any thread.
     ///
     /// # Errors
     ///

@@ -19,13 +19,12 @@ mod blocking;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, TryFutureExt, future::lazy};
+use futures_util::{TryFutureExt, future::lazy};
 use tokio::time::Instant;
 
 use self::{guard::LockGuard, loss::check_release, options::Options};
 use crate::{
     acquire::{self, any::AnyOf, policy, spec::LockSpec},
-    claim::options::Origin,
     engine::{Engine, claim_guard::ClaimGuard},
     error::Result,
     logging::{Instrument, Span},
@@ -104,17 +103,12 @@ fn wait_for_lock(
     let Options { retry, min_hold, .. } = options;
     let limits = policy::Limits { started, wait_timeout, retry };
     acquire::acquire(engine, spec, any, limits)
-        .and_then(move |claim_guard| into_guard(min_hold, claim_guard).map(Ok))
+        .map_ok(move |claim_guard| into_guard(min_hold, claim_guard))
 }
 
 /// Wraps an acquired claim in a guard. `min_hold` is only set now, so that an acquire that fails or is cancelled
 /// earlier leaves no key behind.
-async fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
-    // Yield to the runtime only for a newly acquired lock. If the caller cancelled at this await after joining an
-    // existing lock, that lock would be released while other guards still share it.
-    if claim_guard.claim().origin == Origin::Acquired {
-        claim_guard.engine().yield_to_renewal_task(claim_guard.claim().schedule.config()).await;
-    }
+fn into_guard(min_hold: Duration, claim_guard: ClaimGuard) -> LockGuard {
     claim_guard.claim().update_lease(|lease| lease.min_hold = min_hold);
     LockGuard::new(claim_guard)
 }

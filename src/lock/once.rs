@@ -148,10 +148,6 @@ impl LockRequest {
     /// **Call [`blocking_close`](crate::LockManager::blocking_close) before the program exits.** It gives an unconfirmed mark
     /// more time to reach the nodes.
     ///
-    /// **A manager that is also used on a current-thread runtime needs
-    /// [`dedicated_runtime`](crate::LockManagerBuilder::dedicated_runtime).** Otherwise renewals can stop while that runtime is
-    /// blocked or outside `block_on`.
-    ///
     /// # Errors
     ///
     /// As [`run_once`](Self::run_once), except that [`Error::Lost`] is returned only when the work has ended, and the work's
@@ -226,7 +222,7 @@ impl LockRequest {
             }
         };
         match acquire_result {
-            Ok(claim_guard) => Ok(Ok(into_guard(min_hold, claim_guard).await)),
+            Ok(claim_guard) => Ok(Ok(into_guard(min_hold, claim_guard))),
             Err(error) => outcome_from_error(error).map(Err),
         }
     }

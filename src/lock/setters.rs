@@ -163,30 +163,18 @@ macro_rules! setters {
         /// The lock can still be lost, for example in an outage. That is logged, but does not interrupt your work
         /// unless the work runs in [`while_held`](crate::LockGuard::while_held).
         ///
-        /// Renewals run on the manager's [background task](crate::LockManager#runtimes), normally on the runtime on
-        /// which the manager was first used. **One** blocked worker of a multi-threaded runtime can stop renewals, if
-        /// that worker runs tokio's I/O driver or the manager's background task. So use
-        /// [`spawn_blocking`](tokio::task::spawn_blocking) for blocking work, and [move the guard into
-        /// it](crate::guide::using#blocking-work), so that a cancelled caller does not release the lock:
+        /// Renewals run on the manager's [background task](crate::LockManager#runtimes).
         ///
         /// ```
-        /// # use std::{thread::sleep, time::Duration};
+        /// # use std::time::Duration;
         /// # use redlatch::LockManager;
-        /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-        /// # let manager = LockManager::in_memory();
-        /// let request = manager.lock("report").ttl(Duration::from_millis(200)).auto_renew();
-        /// let guard = request.await?;
-        /// let thread = tokio::task::spawn_blocking(move || {
-        ///     sleep(Duration::from_millis(500)); // more than twice the TTL
-        ///     guard.blocking_release() // fails with `NotHeld` if the key was gone
-        /// });
-        /// thread.await??;
+        /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+        /// let manager = LockManager::in_memory();
+        /// let guard = manager.lock("report").ttl(Duration::from_secs(10)).auto_renew().await?;
+        /// tokio::time::sleep(Duration::from_secs(3600)).await;
+        /// guard.release().await?; // fails with `NotHeld` if the lock was lost
         /// # Ok(()) }
         /// ```
-        ///
-        /// A current-thread runtime renews nothing while it is outside `block_on`. If your program must block a worker
-        /// or leave its runtime idle, give the manager a [runtime of its
-        /// own](crate::LockManagerBuilder::dedicated_runtime).
         #[doc(alias = "watchdog")]
         pub const fn auto_renew(mut self) -> Self {
             self.options.auto_renew = true;

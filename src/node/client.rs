@@ -139,6 +139,14 @@ impl NodeClient {
         }
     }
 
+    /// See [`ManagedConnection::retire`].
+    pub(crate) fn retire_connection(&self) {
+        match &self.backend {
+            Backend::Redis(connection, _) => connection.retire(),
+            Backend::Memory(_) => {}
+        }
+    }
+
     /// Whether the connection that carried a reply is still in use.
     pub(crate) fn is_current(&self, connection_id: ConnectionId) -> bool {
         match &self.backend {
@@ -286,7 +294,7 @@ impl NodeClient {
 }
 
 impl NodeSubscription {
-    /// Restarts the subscriber task if its runtime has shut down.
+    /// Restarts the subscriber task if a runtime shutdown or a move has ended it.
     pub(crate) fn ensure_subscriber_task(&self) {
         match self {
             Self::Redis(subscription) => subscription.ensure_subscriber_task(),

@@ -28,7 +28,7 @@ use crate::{
         error::Failure,
         message::{Database, ReleaseMessage},
     },
-    rt::{self, background::Background, lock, timeout::stall_tolerant_timeout},
+    rt::{background::Background, lock, timeout::stall_tolerant_timeout},
     targets,
     transport::Connector,
     types::{SmallList, backoff::Backoff, key::Key, settings::Settings},
@@ -476,7 +476,7 @@ impl Subscription {
         drop(state);
         if let Some(runtime) = runtime {
             let guard = TaskGuard { shared: self.shared.clone(), has_finished: false };
-            rt::spawn(&runtime, run_until_closed(guard));
+            self.background.spawn_movable(&runtime, run_until_closed(guard));
         }
     }
 

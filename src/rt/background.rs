@@ -6,7 +6,7 @@ use std::{
     io, mem,
     pin::pin,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
         mpsc,
     },
@@ -17,10 +17,13 @@ use std::{
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
-    task::{coop::consume_budget, yield_now},
+    task::coop::consume_budget,
 };
 
-use super::{lock, spawn};
+use super::{
+    lock, spawn,
+    task_slot::{SlotTask, TaskSlot},
+};
 use crate::error::{Error, Result};
 
 /// Where a manager's tasks run: on the runtime that is current when each task is spawned, or on a dedicated thread.
@@ -37,6 +40,8 @@ struct BackgroundState {
     /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
     running_thread: Mutex<Option<RuntimeThread>>,
+    /// The tasks from [`Background::spawn_movable`] that are not on the dedicated runtime.
+    movable_tasks: Mutex<Vec<Weak<TaskSlot>>>,
 }
 
 /// The dedicated runtime's thread, once it has been started.
@@ -60,8 +65,43 @@ impl Background {
         self.0.runs_all_tasks.store(true, Ordering::Relaxed);
     }
 
-    fn is_dedicated(&self) -> bool {
+    /// Like [`use_dedicated_thread`](Self::use_dedicated_thread), but has no effect unless the thread can be started.
+    pub(crate) fn start_dedicated_thread(&self) -> io::Result<()> {
+        self.0.runtime().map(|_| self.use_dedicated_thread())
+    }
+
+    pub(crate) fn is_dedicated(&self) -> bool {
         self.0.runs_all_tasks.load(Ordering::Relaxed)
+    }
+
+    /// The dedicated runtime, if it runs all tasks and can be started.
+    pub(crate) fn selected_runtime(&self) -> Option<Handle> {
+        self.is_dedicated().then(|| self.0.runtime().ok()).flatten()
+    }
+
+    /// Spawns a task that [`end_movable_tasks`](Self::end_movable_tasks) can drop. If the dedicated thread has been selected
+    /// since the caller chose `runtime`, the task runs there instead.
+    pub(crate) fn spawn_movable(
+        &self,
+        runtime: &Handle,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let task = SlotTask::new(task);
+        let mut movable_tasks = lock(&self.0.movable_tasks);
+        // Under the mutex, so that a move either finds this task, or has already selected the thread.
+        let selected = self.selected_runtime();
+        if selected.is_none() {
+            movable_tasks.retain(|slot| slot.strong_count() > 0);
+            movable_tasks.push(Arc::downgrade(task.slot()));
+        }
+        drop(movable_tasks);
+        spawn(selected.as_ref().unwrap_or(runtime), task);
+    }
+
+    /// Drops the movable tasks, as a shutdown of their runtimes would. Call it after selecting the dedicated thread.
+    pub(crate) fn end_movable_tasks(&self) {
+        let movable_tasks = mem::take(&mut *lock(&self.0.movable_tasks));
+        movable_tasks.iter().filter_map(Weak::upgrade).for_each(|slot| slot.end());
     }
 
     /// Fails if the dedicated runtime is required but cannot be started.
@@ -98,15 +138,7 @@ impl Background {
         lock(&self.0.running_thread).as_ref().map(|running| running.runtime.clone())
     }
 
-    /// Yields so that a background task that was just woken can run. Otherwise that task would wait in this worker's
-    /// LIFO slot, which other workers cannot steal from, and would stall if the caller then blocks its thread.
-    pub(crate) async fn yield_to_tasks(&self) {
-        if !self.is_dedicated() {
-            yield_now().await;
-        }
-    }
-
-    /// Like [`yield_to_tasks`](Self::yield_to_tasks), for a caller that cannot await.
+    /// Lets another worker run a task that was just woken.
     ///
     /// tokio puts a task that a worker thread wakes into that worker's LIFO slot, from which no other worker can steal
     /// it. The task would not run while the caller blocks the thread. An empty task takes over the slot, which moves
@@ -186,5 +218,21 @@ impl RuntimeThread {
         drop(thread::Builder::new().name("redlatch".to_owned()).spawn(run)?);
         let runtime = start_rx.recv().unwrap_or_else(|error| Err(io::Error::other(error)))?;
         Ok(Self { runtime, _shutdown_tx: shutdown_tx })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn movable_task_that_starts_during_move_runs_on_dedicated_thread() {
+        let (background, idle) =
+            (Background::default(), Builder::new_current_thread().build().unwrap());
+        background.start_dedicated_thread().unwrap();
+        background.end_movable_tasks();
+        let (sender, receiver) = mpsc::channel();
+        background.spawn_movable(idle.handle(), async move { sender.send(()).unwrap() });
+        receiver.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
     }
 }

@@ -112,6 +112,14 @@ pub(crate) fn next_check_at(instant: LeaseInstant) -> Instant {
     to_tokio(instant).min(Instant::now() + MAX_TIMER_SLEEP)
 }
 
+/// Whether tokio's clock on this thread shows real time, and not that of a test which has paused or advanced it.
+#[expect(clippy::disallowed_methods, reason = "compares tokio's clock with the real one")]
+pub(crate) fn is_real_time() -> bool {
+    let before = std::time::Instant::now();
+    let now = Instant::now().into_std();
+    (before..=std::time::Instant::now()).contains(&now)
+}
+
 /// Caps a caller's timeout at [`MAX_TIMEOUT`]. Every setter of a timeout calls this, so that no deadline overflows.
 pub(crate) const fn clamp_timeout(timeout: Duration) -> Duration {
     if timeout.as_secs() < MAX_TIMEOUT.as_secs() { timeout } else { MAX_TIMEOUT }

@@ -5,6 +5,7 @@
 pub(crate) mod background;
 pub(crate) mod clock;
 pub(crate) mod random;
+pub(crate) mod task_slot;
 pub(crate) mod timeout;
 
 use std::{

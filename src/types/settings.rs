@@ -48,6 +48,8 @@ pub(crate) struct Settings {
     pub(crate) holder: Option<Arc<str>>,
     /// Where the manager's background tasks run.
     pub(crate) background: Background,
+    /// Whether a thread checks that those tasks run while a lock depends on them.
+    pub(crate) checks_for_stalls: bool,
 }
 
 impl Settings {
@@ -125,6 +127,7 @@ impl Default for Settings {
             unfenced: false,
             holder: None,
             background: Background::default(),
+            checks_for_stalls: true,
         }
     }
 }

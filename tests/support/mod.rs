@@ -14,6 +14,7 @@ pub(crate) mod self_signed;
 mod server;
 mod server_process;
 pub(crate) mod shared_process;
+pub(crate) mod stall;
 mod starvation;
 pub(crate) mod stepped_clock;
 mod stub;
@@ -37,7 +38,7 @@ pub(crate) use starvation::assert_no_manager_starves;
 pub(crate) use stub::{PROTECTED_MODE_REPLY, Stub, StubReply};
 pub(crate) use trace::{Record, Trace, set_thread_subscriber};
 pub(crate) use wait::{
-    LONG_TTL, MAX_WAIT, advance_clock, eventually, millis, poll_times, secs, spin,
+    LONG_TTL, MAX_WAIT, advance_clock, block_until, eventually, millis, poll_times, secs, spin,
     wait_until_all_reply, with_timeout,
 };
 

@@ -35,8 +35,8 @@ struct Shared {
     rejected: Mutex<Range<usize>>,
     /// Connections with an ID up to this one drop all traffic.
     blackholed: AtomicUsize,
-    /// Connections with an ID up to this one hold back their requests.
-    stalled: AtomicUsize,
+    /// Connections with these IDs hold back their requests.
+    stalled: Mutex<Range<usize>>,
     /// Request chunks dropped so far.
     dropped: AtomicUsize,
     /// Request chunks held back so far.
@@ -217,12 +217,17 @@ impl Proxy {
 
     /// Holds back requests on the existing connections until [`unstall`](Self::unstall). New connections work.
     pub(crate) fn stall(&self) {
-        self.shared.stalled.store(self.accepted(), Ordering::SeqCst);
+        *self.shared.stalled.lock().unwrap() = 0..self.accepted() + 1;
+    }
+
+    /// Like [`stall`](Self::stall), but only for the newest connection.
+    pub(crate) fn stall_newest(&self) {
+        *self.shared.stalled.lock().unwrap() = self.accepted()..self.accepted() + 1;
     }
 
     /// Forwards the requests that [`stall`](Self::stall) held back.
     pub(crate) fn unstall(&self) {
-        self.shared.stalled.store(0, Ordering::SeqCst);
+        *self.shared.stalled.lock().unwrap() = 0..0;
     }
 
     /// Disables all faults except [`blackhole`](Self::blackhole), [`stall`](Self::stall),
@@ -351,7 +356,7 @@ impl Shared {
 
     /// Blocks while requests on `connection` are held back.
     fn wait_while_held(&self, connection: usize) {
-        let is_stalled = || connection <= self.stalled.load(Ordering::SeqCst);
+        let is_stalled = || self.stalled.lock().unwrap().contains(&connection);
         let is_held = || {
             (self.faults().hold_requests || is_stalled()) && !self.stopped.load(Ordering::SeqCst)
         };

@@ -40,6 +40,14 @@ pub(crate) fn in_own_process(test: impl FnOnce()) {
     assert!(out.contains("test result: ok. 1 passed"), "{out}{err}");
 }
 
+/// Counts the threads of this process that have this name.
+#[cfg(target_os = "linux")]
+pub(crate) fn thread_count(name: &str) -> usize {
+    let tasks = std::fs::read_dir("/proc/self/task").expect("this is Linux");
+    let names = tasks.flatten().flat_map(|task| std::fs::read_to_string(task.path().join("comm")));
+    names.filter(|found| found.trim() == name).count()
+}
+
 /// Writes an executable file from a child process. If this process opened the file, another test's fork could inherit
 /// the descriptor, and running the file would fail with `ETXTBSY`.
 pub(crate) fn write_executable(path: &Path, text: &str) {

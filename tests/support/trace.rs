@@ -48,6 +48,14 @@ impl Trace {
         Self { records, _default: default }
     }
 
+    /// Also records what other threads log. Only for a test in a process of its own.
+    pub(crate) fn start_global() -> Self {
+        let trace = Self::start();
+        let dispatch = tracing::dispatcher::get_default(Dispatch::clone);
+        tracing::dispatcher::set_global_default(dispatch).expect("there is no global subscriber");
+        trace
+    }
+
     pub(crate) fn spans(&self) -> Vec<Record> {
         let records = lock(&self.records);
         records.iter().filter(|record| record.id.is_some()).cloned().collect()

@@ -23,6 +23,15 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
     }
 }
 
+/// Like [`eventually`], but blocks the thread.
+pub(crate) fn block_until(description: &str, condition: impl Fn() -> bool) {
+    let start = std::time::Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < MAX_WAIT, "never came true: {description}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 /// Waits until every node replies to a ping, including the slowest, which an acquire does not wait for.
 pub(crate) async fn wait_until_all_reply(manager: &LockManager) {
     eventually("every node replies", async || {

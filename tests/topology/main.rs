@@ -43,6 +43,7 @@ mod reused_address;
 mod sentinel;
 mod sentinel_fixture;
 mod silent_master;
+mod stall;
 mod standalone;
 #[cfg(feature = "cli")]
 mod tls;

@@ -176,7 +176,9 @@ pub(crate) fn build_manager(cli: &mut Cli, login: &Login) -> Result<LockManager,
     let nodes = load_nodes(options)?.into_iter().map(|node| login.apply_to(node));
     let builder = LockManager::quorum(nodes.collect::<Result<Vec<_>, _>>()?)
         .key_prefix(options.key_prefix.as_deref().unwrap_or_default())
-        .node_timeout(options.node_timeout());
+        .node_timeout(options.node_timeout())
+        // Nothing blocks the command's runtime, and its signals and log lines must stay on the main thread.
+        .without_stall_check();
     let builder = match options.outage_patience {
         Some(timeout) => builder.outage_patience(timeout),
         None => builder,

@@ -178,14 +178,14 @@ async fn deleted_lock_logs_loss_warning(fixture: Fixture) {
 
 async fn expired_lock_logs_loss_warning_with_cause(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let request = renewed(fixture.manager().lock("k"), &events, millis(800));
+    let request = renewed(fixture.manager_without_stall_check().lock("k"), &events, millis(800));
     let guard = request.ttl(secs(1)).await.unwrap();
     // Blocking the runtime's only thread prevents renewal.
     std::thread::sleep(secs(1));
     eventually("the loss is reported", async || !events.losses().is_empty()).await;
     assert_loss_warning(&trace, &guard);
     let cause = &losses(&trace)[0].fields["cause"];
-    assert!(cause.contains("its runtime may be blocked"), "{cause}");
+    assert!(cause.contains("the background task did not run"), "{cause}");
 }
 
 /// Reaching `max_hold` is not a failure, so the warning has no `cause` field.
@@ -261,12 +261,12 @@ fn dropping_expired_blocking_guard_warns() {
 
 #[tokio::test]
 async fn dropping_expired_renewed_guard_on_blocked_runtime_warns_once() {
-    let (trace, manager) = (Trace::start(), short_lived());
+    let (trace, manager) = (Trace::start(), Fixture::in_memory(1).manager_without_stall_check());
     let guard = manager.lock("k").ttl(secs(1)).auto_renew().await.unwrap();
     std::thread::sleep(guard.ttl());
     drop(guard);
     manager.close().await;
-    assert!(drop_warning(&trace, "k").fields["message"].contains("blocked runtime"));
+    assert!(drop_warning(&trace, "k").fields["message"].contains("renewal did not keep it"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -307,12 +307,13 @@ async fn loss_returned_by_run_once_is_logged_once_with_cause() {
         std::thread::sleep(guard.ttl());
         Ok::<(), ()>(())
     };
-    let result = short_lived().lock("k").ttl(secs(1)).run_once(secs(60), work).await;
+    let manager = Fixture::in_memory(1).manager_without_stall_check();
+    let result = manager.lock("k").ttl(secs(1)).run_once(secs(60), work).await;
     assert!(result.unwrap_err().is_lost());
     let warnings = warnings(&trace);
     let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
     assert_eq!(warning.fields["message"], "lock lost");
-    assert!(warning.fields["cause"].contains("its runtime may be blocked"), "{warning:?}");
+    assert!(warning.fields["cause"].contains("the background task did not run"), "{warning:?}");
 }
 
 #[tokio::test(start_paused = true)]

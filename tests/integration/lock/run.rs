@@ -84,7 +84,7 @@ async fn run_respects_wait_timeout(fixture: Fixture) {
 }
 
 async fn run_returns_lost_when_work_blocks_past_expiry(fixture: Fixture) {
-    let request = fixture.manager().lock("k").ttl(secs(1));
+    let request = fixture.manager_without_stall_check().lock("k").ttl(secs(1));
     let error = request.run(async |_| fixture.block_until_other_acquires("k")).await.unwrap_err();
     let expired = matches!(error, Error::Lost { reason: LossReason::Expired, .. });
     assert!(expired && error.key() == Some("k"), "{error:?}");
@@ -94,14 +94,15 @@ async fn run_returns_lost_when_work_blocks_past_expiry(fixture: Fixture) {
 async fn run_drops_output_when_lock_is_lost(fixture: Fixture) {
     let value = Arc::new(());
     let dropped = Arc::downgrade(&value);
-    let run = fixture.manager().lock("k").ttl(millis(200)).run(async move |guard| {
-        let start = std::time::Instant::now();
-        while guard.is_valid() {
-            assert!(start.elapsed() < MAX_WAIT, "the lock does not expire");
-            std::thread::sleep(millis(5));
-        }
-        value
-    });
+    let run =
+        fixture.manager_without_stall_check().lock("k").ttl(millis(200)).run(async move |guard| {
+            let start = std::time::Instant::now();
+            while guard.is_valid() {
+                assert!(start.elapsed() < MAX_WAIT, "the lock does not expire");
+                std::thread::sleep(millis(5));
+            }
+            value
+        });
     assert!(with_timeout(run).await.unwrap_err().is_lost());
     assert!(dropped.upgrade().is_none(), "the output is dropped");
 }

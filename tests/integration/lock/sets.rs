@@ -220,12 +220,13 @@ async fn set_run_releases_every_key(fixture: Fixture) {
 }
 
 async fn set_is_lost_when_work_blocks_past_expiry(fixture: Fixture) {
-    let set = fixture.manager().lock_all(KEYS).ttl(secs(1)).auto_renew().acquire().await.unwrap();
+    let manager = fixture.manager_without_stall_check();
+    let set = manager.lock_all(KEYS).ttl(secs(1)).auto_renew().acquire().await.unwrap();
     let error =
         set.while_held(async { fixture.block_until_other_acquires("b") }).await.unwrap_err();
     assert!(error.is_lost(), "{error:?}");
     drop(set);
-    let request = fixture.manager().lock_all(KEYS).ttl(secs(1));
+    let request = fixture.manager_without_stall_check().lock_all(KEYS).ttl(secs(1));
     let error = request.run(async |_| fixture.block_until_other_acquires("c")).await.unwrap_err();
     assert!(error.is_lost(), "{error:?}");
     wait_until_all_free(&fixture).await;

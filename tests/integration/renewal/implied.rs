@@ -251,14 +251,14 @@ async fn guard_reports_loss_after_runtime_was_blocked() {
         assert!(guard.while_held(async {}).await.unwrap_err().is_lost());
         drop(guard);
         let warnings = warnings(&trace);
-        assert!(warnings.len() == 1 && warnings[0].contains("may be blocked"), "{warnings:?}");
+        assert!(warnings.len() == 1 && warnings[0].contains("did not run"), "{warnings:?}");
     }
 }
 
 #[test]
 fn guard_reports_loss_after_runtime_has_ended() {
     let manager = LockManager::single(Node::in_memory()).restart_quarantine(secs(1));
-    let (manager, trace) = (manager.build().unwrap(), Trace::start());
+    let (manager, trace) = (manager.without_stall_check().build().unwrap(), Trace::start());
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let guard = runtime.block_on(manager.lock("k").acquire()).unwrap();
     drop(runtime);

@@ -109,7 +109,7 @@ async fn every_end_of_guard_reports_stalled_renewal_in_memory() {
             _ => guard.forget(),
         }
         let cause = setup.assert_reported(&["k"], LossReason::Expired).await.unwrap();
-        assert!(cause.contains("its runtime may be blocked"), "{ending}: {cause}");
+        assert!(cause.contains("the background task did not run"), "{ending}: {cause}");
     }
 }
 

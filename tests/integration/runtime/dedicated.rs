@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use super::runtimes::{runtime, threaded};
 #[cfg(target_os = "linux")]
-use crate::support::shared_process::in_own_process;
+use crate::support::shared_process::{in_own_process, thread_count};
 use crate::support::{
-    Events, Fixture, MAX_WAIT, Server, block_on_without_runtime, everywhere_outside, millis, secs,
-    with_timeout,
+    Events, Fixture, Server, block_on_without_runtime, block_until, everywhere_outside, millis,
+    secs, with_timeout,
 };
 
 everywhere_outside!(
@@ -63,7 +63,7 @@ fn lock_is_renewed_while_every_worker_is_blocked(fixture: Fixture) {
 
 /// For every kind of lock, renewal does not depend on the worker thread that acquired it.
 fn renewal_without_dedicated_runtime_needs_only_one_free_worker(fixture: Fixture) {
-    let (manager, runtime) = (fixture.manager(), threaded());
+    let (manager, runtime) = (fixture.manager_without_stall_check(), threaded());
     let blocked = runtime.spawn(with_timeout(async move {
         let guard = renewed(&manager, "a").acquire().await.unwrap();
         block_until_renewed(|| guard.valid_until());
@@ -74,9 +74,8 @@ fn renewal_without_dedicated_runtime_needs_only_one_free_worker(fixture: Fixture
         let set = set.acquire().await.unwrap();
         block_until_renewed(|| set.valid_until());
     }));
-    // Tokio leaves an idle worker parked even if the blocked worker was the last to poll sockets and timers. A library
-    // cannot prevent that, and the `auto_renew` docs warn about it. Any other task wakes the idle worker, which then
-    // takes over the polling.
+    // Tokio leaves an idle worker parked even if the blocked worker was the last to poll sockets and timers. Any other task
+    // wakes it. Unlike the stall check, these tasks cannot hide a background task that is stuck on the blocked worker.
     while !blocked.is_finished() {
         drop(runtime.spawn(async {}));
         thread::sleep(INTERVAL);
@@ -199,17 +198,17 @@ fn loss_is_reported_while_server_is_paused() {
 fn each_manager_starts_one_thread_and_stops_it() {
     in_own_process(|| {
         let fixture = Fixture::with_servers(1);
-        assert_eq!(threads(), 0);
+        assert_eq!(thread_count("redlatch"), 0);
         for _ in 0..5 {
             let builder = fixture.builder().dedicated_runtime();
             let manager = builder.build().unwrap();
-            assert_eq!(threads(), 0, "no thread starts before the first use");
+            assert_eq!(thread_count("redlatch"), 0, "no thread starts before the first use");
             let guards: Vec<_> = (0..3).map(|_| runtime().block_on(take_any(&manager))).collect();
-            assert_eq!(threads(), 1);
+            assert_eq!(thread_count("redlatch"), 1);
             drop(manager);
-            assert_eq!(threads(), 1, "live guards keep the thread running");
+            assert_eq!(thread_count("redlatch"), 1, "live guards keep the thread running");
             drop(guards);
-            block_until("the thread ends", || threads() == 0);
+            block_until("the thread ends", || thread_count("redlatch") == 0);
             assert!(
                 fixture.lock_keys().is_empty(),
                 "the thread releases every lock before it exits"
@@ -222,14 +221,6 @@ fn each_manager_starts_one_thread_and_stops_it() {
 async fn take_any(manager: &LockManager) -> LockGuard {
     let key = redlatch::OwnerToken::random();
     with_timeout(manager.lock(key.as_str()).ttl(secs(600)).auto_renew().acquire()).await.unwrap()
-}
-
-/// Counts the threads that managers have started in this process.
-#[cfg(target_os = "linux")]
-fn threads() -> usize {
-    let tasks = std::fs::read_dir("/proc/self/task").expect("this is Linux");
-    let names = tasks.flatten().flat_map(|task| std::fs::read_to_string(task.path().join("comm")));
-    names.filter(|name| name.trim() == "redlatch").count()
 }
 
 fn dedicated(fixture: &Fixture) -> LockManager {
@@ -252,13 +243,4 @@ const INTERVAL: Duration = millis(50);
 
 async fn locked(manager: &LockManager) -> LockGuard {
     with_timeout(manager.lock("k").ttl(secs(600)).acquire()).await.unwrap()
-}
-
-/// Blocks the thread until `condition` is true.
-fn block_until(what: &str, condition: impl Fn() -> bool) {
-    let start = std::time::Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < MAX_WAIT, "timed out waiting until {what}");
-        thread::sleep(millis(5));
-    }
 }

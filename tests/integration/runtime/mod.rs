@@ -12,4 +12,7 @@ mod idle_runtime;
 mod plain_threads;
 mod runtimes;
 mod stack;
+mod stall;
+#[cfg(target_os = "linux")]
+mod stall_thread;
 mod thread_exit;

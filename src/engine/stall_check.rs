@@ -1,0 +1,138 @@
+//! Keeps locks renewed while the background task's runtime is *stalled* (blocked or idle), or has shut down.
+//!
+//! While a manager has claims, and has had a renewed lock among them, a plain thread wakes the task at intervals. That is enough
+//! if the runtime has an idle worker: tokio leaves it parked while a blocked worker was the last to poll timers and sockets.
+//!
+//! The manager *moves* to its dedicated runtime, permanently, if the task is gone, or if it has not been polled since the last
+//! wake-up and a renewed lock is about to expire. The background, healing and subscriber tasks are dropped, as a shutdown would
+//! drop them, and restart there.
+//!
+//! - **The move is late,** because it can fail calls in flight, and needs new connections. The server may refuse those, and the
+//!   process may exit before they have carried a release. A short stall costs nothing without a move.
+//! - **The connections are retired, but their drivers are not dropped.** The tasks of redis-rs would outlive a driver, and
+//!   could still write an acquire whose undo nobody would send.
+
+use std::{
+    ops::ControlFlow,
+    sync::{
+        Arc, Weak,
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::Engine;
+use crate::{
+    claim::{Claim, lease::Status},
+    logging,
+    rt::{clock, lock},
+    targets,
+};
+
+const CHECKS_PER_TTL: u32 = 10;
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// A lock is about to expire once only this fraction of its TTL is left.
+const MARGIN_DIVISOR: u32 = 3;
+/// Leaves time to connect if the TTL is short.
+const MIN_MARGIN: Duration = Duration::from_secs(1);
+
+/// The handle to the thread, which ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct StallCheck {
+    interval: Duration,
+    interval_tx: mpsc::Sender<Duration>,
+}
+
+impl Engine {
+    /// Starts the thread or shortens its interval, if `claim` needs that. The claim must be in the registry, so that the
+    /// thread cannot end before it.
+    pub(super) fn ensure_stall_check(self: &Arc<Self>, claim: &Claim) {
+        if !self.settings.checks_for_stalls || self.settings.background.is_dedicated() {
+            return;
+        }
+        let Some(lease) = claim.lease() else { return };
+        let interval = (lease.renewal_ttl() / CHECKS_PER_TTL).max(MIN_INTERVAL);
+        match &mut *lock(&self.stall_check) {
+            Some(check) => check.shorten_interval(interval),
+            // A paused clock exists only on its runtime, so the tasks must stay there.
+            None if !clock::is_real_time() => {}
+            none => *none = StallCheck::start(Arc::downgrade(self), interval),
+        }
+    }
+
+    /// Wakes the background task, and moves the manager if necessary. Returns whether the thread must go on.
+    fn check_for_stall(self: &Arc<Self>) -> ControlFlow<()> {
+        let mut check = lock(&self.stall_check);
+        // Under the mutex, so that a new lock is either seen here, or finds no thread and starts another.
+        if self.registry.is_idle() || self.registry.is_closed() {
+            *check = None;
+            return ControlFlow::Break(());
+        }
+        drop(check);
+        let must_move = self.task_slot().is_none_or(|task| {
+            !task.probe()
+                && self.registry.open_claims().iter().any(|claim| is_about_to_expire(claim))
+        });
+        // If the dedicated runtime cannot be started, the next check tries again.
+        if !must_move || self.settings.background.start_dedicated_thread().is_err() {
+            return ControlFlow::Continue(());
+        }
+        self.quorum.retire_connections();
+        self.settings.background.end_movable_tasks();
+        self.move_task_to_dedicated_runtime();
+        logging::info!(
+            target: targets::MANAGER,
+            "the runtime is blocked, idle or shut down; background work continues on a dedicated thread"
+        );
+        ControlFlow::Break(())
+    }
+}
+
+/// Whether `claim` is a renewed lock that cannot wait any longer for its runtime.
+fn is_about_to_expire(claim: &Claim) -> bool {
+    let (Status::Held { valid_until }, Some(lease)) = (claim.status(), claim.lease()) else {
+        return false;
+    };
+    let margin = (lease.renewal_ttl() / MARGIN_DIVISOR).max(MIN_MARGIN);
+    claim.schedule.mode().is_renewed()
+        && !claim.schedule.has_reached_max_hold()
+        && valid_until - clock::now() <= margin
+}
+
+impl StallCheck {
+    /// Returns `None` if the thread cannot be started. The next renewed lock then tries again.
+    fn start(engine: Weak<Engine>, interval: Duration) -> Option<Self> {
+        let (interval_tx, interval_rx) = mpsc::channel();
+        let builder = thread::Builder::new().name("redlatch-check".to_owned());
+        builder.spawn(move || run(&engine, interval, &interval_rx)).ok()?;
+        Some(Self { interval, interval_tx })
+    }
+
+    fn shorten_interval(&mut self, interval: Duration) {
+        if interval < self.interval {
+            self.interval = interval;
+            // Fails only after a move, which makes the check needless.
+            let _sent = self.interval_tx.send(interval);
+        }
+    }
+}
+
+fn run(engine: &Weak<Engine>, mut interval: Duration, interval_rx: &mpsc::Receiver<Duration>) {
+    // A new interval counts from the last check, so that a series of them cannot postpone the next.
+    let mut checked_at = Instant::now();
+    loop {
+        match interval_rx.recv_timeout(interval.saturating_sub(checked_at.elapsed())) {
+            Ok(shorter) => interval = shorter,
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => {
+                if engine.upgrade().is_none_or(|engine| engine.check_for_stall().is_break()) {
+                    return;
+                }
+                checked_at = Instant::now();
+            }
+        }
+    }
+}
