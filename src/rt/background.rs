@@ -40,7 +40,7 @@ struct BackgroundState {
     /// callers that have no runtime.
     runs_all_tasks: AtomicBool,
     running_thread: Mutex<Option<RuntimeThread>>,
-    /// The tasks from [`Background::spawn_movable`] that are not on the dedicated runtime.
+    /// The tasks from [`Background::movable`], until the dedicated thread is selected.
     movable_tasks: Mutex<Vec<Weak<TaskSlot>>>,
 }
 
@@ -79,23 +79,27 @@ impl Background {
         self.is_dedicated().then(|| self.0.runtime().ok()).flatten()
     }
 
-    /// Spawns a task that [`end_movable_tasks`](Self::end_movable_tasks) can drop. If the dedicated thread has been selected
-    /// since the caller chose `runtime`, the task runs there instead.
+    /// Wraps a future, so that [`end_movable_tasks`](Self::end_movable_tasks) can drop it. The wrapper then completes.
+    pub(crate) fn movable(&self, future: impl Future<Output = ()> + Send + 'static) -> SlotTask {
+        let task = SlotTask::new(future);
+        let mut movable_tasks = lock(&self.0.movable_tasks);
+        // Under the mutex, so that a move either finds this task, or has already selected the thread.
+        if !self.is_dedicated() {
+            movable_tasks.retain(|slot| slot.strong_count() > 0);
+            movable_tasks.push(Arc::downgrade(task.slot()));
+        }
+        task
+    }
+
+    /// Spawns a [movable](Self::movable) task. If the dedicated thread has been selected since the caller chose `runtime`, the
+    /// task runs there instead.
     pub(crate) fn spawn_movable(
         &self,
         runtime: &Handle,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let task = SlotTask::new(task);
-        let mut movable_tasks = lock(&self.0.movable_tasks);
-        // Under the mutex, so that a move either finds this task, or has already selected the thread.
-        let selected = self.selected_runtime();
-        if selected.is_none() {
-            movable_tasks.retain(|slot| slot.strong_count() > 0);
-            movable_tasks.push(Arc::downgrade(task.slot()));
-        }
-        drop(movable_tasks);
-        spawn(selected.as_ref().unwrap_or(runtime), task);
+        let task = self.movable(task);
+        spawn(self.selected_runtime().as_ref().unwrap_or(runtime), task);
     }
 
     /// Drops the movable tasks, as a shutdown of their runtimes would. Call it after selecting the dedicated thread.

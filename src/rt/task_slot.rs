@@ -28,7 +28,7 @@ enum SlotState {
     Ended,
 }
 
-/// The future to spawn for a slot. Dropping it, as a runtime shutdown does, ends the slot.
+/// The future that polls a slot. Dropping it, as a runtime shutdown does, ends the slot.
 pub(crate) struct SlotTask(Arc<TaskSlot>);
 
 impl TaskSlot {

@@ -1,14 +1,15 @@
 //! Renewed locks on Cluster and Sentinel, while their runtime is blocked.
 
 use redlatch::{LockManager, Node};
+use tokio::time::sleep;
 
 use crate::cluster_fixture::Cluster;
 use crate::sentinel_fixture::Sentinels;
 use crate::support::stall::{
-    assert_acquires_cancelled_during_stall_leave_no_keys, assert_lock_outlives_stall,
-    block_until_next_renewal,
+    STALL_TTL, assert_acquires_cancelled_during_stall_leave_no_keys, assert_lock_outlives_stall,
+    block_until_next_renewal, renewed,
 };
-use crate::support::{block_until, millis, secs, with_timeout};
+use crate::support::{Server, block_until, millis, secs, with_timeout};
 
 /// Has the default node timeout, which a connect after the move can exceed.
 fn manager(node: impl Into<Node>) -> LockManager {
@@ -38,6 +39,19 @@ async fn sentinel_lock_outlives_stall() {
 async fn sentinel_pool_lock_outlives_stall() {
     let sentinels = Sentinels::start();
     assert_lock_outlives_stall(&manager(sentinels.pool()), &sentinels.manager()).await;
+}
+
+/// A lookup holds the pool's mutex, which the first connect after the move needs.
+#[tokio::test]
+async fn sentinel_pool_lock_outlives_stall_that_begins_during_lookup() {
+    let sentinels = Sentinels::start();
+    let request = renewed(&manager(sentinels.pool()), "k").ttl(2 * STALL_TTL);
+    let guard = with_timeout(request.acquire()).await.unwrap();
+    sentinels.sentinels.iter().for_each(Server::pause);
+    // The first lookup begins after half a second, and then waits for half a second for each Sentinel.
+    sleep(secs(1)).await;
+    sentinels.sentinels.iter().for_each(Server::resume);
+    block_until_next_renewal(&guard);
 }
 
 #[tokio::test]
