@@ -33,6 +33,8 @@ use crate::{
 };
 
 const CHECKS_PER_TTL: u32 = 10;
+/// A move needs two checks, and then time to connect, even if `start_renewal` is called shortly before the deadline.
+const MIN_CHECKS: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// A lock is about to expire once only this fraction of its TTL is left.
 const MARGIN_DIVISOR: u32 = 3;
@@ -54,7 +56,9 @@ impl Engine {
             return;
         }
         let Some(lease) = claim.lease() else { return };
-        let interval = (lease.renewal_ttl() / CHECKS_PER_TTL).max(MIN_INTERVAL);
+        let remaining = lease.valid_until() - clock::now();
+        let interval =
+            (lease.renewal_ttl() / CHECKS_PER_TTL).min(remaining / MIN_CHECKS).max(MIN_INTERVAL);
         match &mut *lock(&self.stall_check) {
             Some(check) => check.shorten_interval(interval),
             // A paused clock exists only on its runtime, so the tasks must stay there.

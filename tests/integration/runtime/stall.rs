@@ -128,13 +128,17 @@ async fn stall_of_half_the_ttl_keeps_runtime_and_connection() {
 }
 
 #[tokio::test]
-async fn stall_does_not_move_manager_for_lock_that_is_not_renewed() {
+async fn stall_does_not_move_manager_for_locks_whose_renewal_has_ended() {
     let (manager, threads) = (LockManager::in_memory(), RenewalThreads::default());
     let request = manager.lock("long").ttl(LONG_TTL).auto_renew_every(millis(10));
     let _long = threads.record(request).await.unwrap();
     let stopped = renewed(&manager, "stopped").await.unwrap();
     stopped.stop_renewal();
-    block_until("the lock expires", || !stopped.is_valid());
+    let limited = renewed(&manager, "limited").max_hold(STALL_TTL).await.unwrap();
+    // The background task runs until it has found that `max_hold` allows no renewal.
+    eventually("the first renewal is over", async || limited.remaining() < STALL_TTL / 2).await;
+    threads.0.lock().unwrap().clear();
+    block_until("the locks expire", || !stopped.is_valid() && !limited.is_valid());
     eventually("a renewal is reported", async || !threads.0.lock().unwrap().is_empty()).await;
     assert!(!threads.includes_dedicated());
 }
@@ -162,13 +166,14 @@ fn locks_with_ever_shorter_ttls_do_not_postpone_move() {
     assert!(guard.is_valid());
 }
 
+/// Fewer than two tenths of the TTL are left.
 #[test]
-fn adopted_lock_outlives_idle_runtime_after_start_renewal() {
+fn lock_outlives_idle_runtime_after_late_start_renewal() {
     let (manager, idle) = (LockManager::in_memory(), runtime());
-    let ticket = idle.block_on(manager.lock("k").ttl(STALL_TTL).acquire()).unwrap().into_ticket();
-    let guard = idle.block_on(manager.adopt(ticket)).unwrap();
+    let guard = idle.block_on(manager.lock("k").ttl(secs(20)).acquire()).unwrap();
+    block_until("the lock will soon expire", || guard.remaining() < millis(3_500));
     guard.start_renewal().unwrap();
-    block_past_deadline(|| guard.valid_until());
+    block_until_next_renewal(&guard);
 }
 
 /// A fixture of one server, and a lock whose renewal the server has answered, but the manager has not read that reply.
