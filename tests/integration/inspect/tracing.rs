@@ -583,7 +583,8 @@ fn assert_logged_once(fixture: &Fixture, trace: &Trace, level: &str, message: &s
 
 async fn loss_warning_includes_last_renewal_error(fixture: Fixture) {
     let (trace, events) = (Trace::start(), Events::default());
-    let manager = fixture.builder().node_timeout(millis(100)).build().unwrap();
+    let manager =
+        fixture.builder().node_timeout(millis(100)).without_stall_check().build().unwrap();
     let request = renewed(manager.lock("k"), &events, millis(100));
     let guard = request.ttl(secs(2)).await.unwrap();
     fixture.servers().iter().for_each(Server::pause);

@@ -6,7 +6,7 @@ use redlatch::{Error, Faults, LockGuard, LockManager, LossReason, Node};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Events, MAX_WAIT, RecordedEvent, Trace, millis, secs};
+use crate::support::{Events, Fixture, MAX_WAIT, RecordedEvent, Trace, millis, secs};
 
 /// A manager with a TTL of 30 s, so that a renewal is due every 9 to 10 s.
 fn manager() -> (LockManager, Faults) {
@@ -180,7 +180,7 @@ fn started_and_stopped_locks_keep_their_mode_when_background_task_moves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn lock_is_renewed_while_caller_of_start_renewal_blocks_its_worker() {
-    let manager = LockManager::in_memory();
+    let manager = Fixture::in_memory(1).manager_without_stall_check();
     for _ in 0..5 {
         let (renewed_tx, renewed_rx) = std::sync::mpsc::channel();
         let request = manager.lock("k").ttl(secs(1)).on_renewal(move |event| {

@@ -223,8 +223,14 @@ async fn take_any(manager: &LockManager) -> LockGuard {
     with_timeout(manager.lock(key.as_str()).ttl(secs(600)).auto_renew().acquire()).await.unwrap()
 }
 
+/// A move would hide a failure of `dedicated_runtime`.
 fn dedicated(fixture: &Fixture) -> LockManager {
-    fixture.builder().dedicated_runtime().build().expect("the settings are valid")
+    fixture
+        .builder()
+        .dedicated_runtime()
+        .without_stall_check()
+        .build()
+        .expect("the settings are valid")
 }
 
 /// Returns a request with frequent renewal, and a TTL long enough that a loaded machine does not lose the lock.
