@@ -25,8 +25,7 @@ const CAUSE_EXTENDED: &str =
 /// The logged cause if a lock expired while its renewal was pending.
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// The logged cause if a lock expired before its renewal began.
-const CAUSE_TASK_STALLED: &str =
-    "its renewal was due, but the background task did not run: the process may have been paused";
+const CAUSE_TASK_STALLED: &str = "its renewal was due, but the background task did not run: look for a paused process or a callback that blocks";
 /// The logged cause if this manager has ended the lock itself.
 const CAUSE_ENDED_LOCALLY: &str = "another guard or `LockManager::release` released it";
 

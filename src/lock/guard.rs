@@ -422,9 +422,9 @@ impl LockGuard {
     }
 
     /// Releases the lock. `Ok` means that a majority of the nodes still had its key, which can be shortly after
-    /// [`lost`](Self::lost) has resolved, because the key expires slightly later than the guard. If node failures
-    /// leave that unknown, `Ok` means that the guard was still valid, and that the key is now gone from a majority. If
-    /// [`min_hold`](crate::LockRequest::min_hold) keeps the key, a majority must confirm that.
+    /// [`lost`](Self::lost) has resolved, because the key expires slightly later than the guard. If node failures or
+    /// [a stalled runtime](crate::guide::configuration#runtimes) leave that unknown, `Ok` means that the guard was still valid, and
+    /// that the key is now gone from a majority. If [`min_hold`](crate::LockRequest::min_hold) keeps the key, a majority must confirm that.
     ///
     /// This method stops any auto-renewal, then waits for a majority of nodes to confirm the release, up to the
     /// manager's [`release_timeout`](crate::LockManagerBuilder::release_timeout). After that timeout, the background
@@ -437,7 +437,7 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::NotHeld`](crate::Error::NotHeld) if the lock had expired or been taken by another owner, so the work
-    /// was not protected to its end. In three cases, it can also follow a successful release whose reply was lost: for an
+    /// was not protected to its end. In three cases, it can also follow a successful release whose reply was lost or unread: for an
     /// [unfenced](crate::LockRequest::unfenced) lock, for a [reader](crate::LockRequest::shared) on a cluster, and on a
     /// cluster if another owner takes the key at once.
     /// [`Error::Unavailable`](crate::Error::Unavailable) if no majority answered in time, and the guard was still valid

@@ -9,10 +9,7 @@ use std::{
 
 use futures_util::future::join_all;
 use redlatch::LockManager;
-use tokio::{
-    task::yield_now,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     event::{Event, reader_refusal},
@@ -117,9 +114,6 @@ impl<'a> Progress<'a> {
         sleep(INITIAL_DELAY).await;
         loop {
             let blockers = self.blockers().await;
-            // An acquire yields once between winning the lock and returning, so the holder may be this process. Yield
-            // too, so that the caller gets the guard and drops this future.
-            yield_now().await;
             let polled_at = Instant::now();
             if !has_warned
                 && let Some(blocker) = blockers.iter().find(|blocker| blocker.is_enclosing)
