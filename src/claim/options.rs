@@ -2,7 +2,6 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::schedule::RenewalMode;
 use crate::{metrics::Label, rt::clock::LeaseInstant, rt::random, types::event::RenewalEvent};
 
 #[derive(Debug)]
@@ -30,6 +29,27 @@ pub(crate) enum Origin {
     Acquired,
     /// The claim takes over (adopts) another guard's lock. Nothing is released unless the adoption succeeds.
     Adopted,
+}
+
+/// Whether a lock is renewed in the background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RenewalMode {
+    /// Renewal was never started.
+    Off,
+    /// The lock is renewed, as far as `max_hold` allows.
+    On,
+    /// Like `On`, but only because nobody has chosen the TTL.
+    Implied,
+    /// The caller has stopped renewal. The background task still reports the loss of the lock.
+    Stopped,
+    /// Like `Stopped`, because the caller has extended a lock whose renewal was implied.
+    EndedByExtend,
+}
+
+impl RenewalMode {
+    pub(crate) const fn is_renewed(self) -> bool {
+        matches!(self, Self::On | Self::Implied)
+    }
 }
 
 /// Settings for automatic renewal.

@@ -21,33 +21,12 @@ use std::{
 use super::{
     Claim,
     lease::{Lease, Status},
-    options::{RenewalCallback, RenewalConfig},
+    options::{RenewalCallback, RenewalConfig, RenewalMode},
 };
 use crate::{
     rt::{clock::LeaseInstant, lock},
     types::validity::ClockDrift,
 };
-
-/// Whether a lock is renewed in the background.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RenewalMode {
-    /// Renewal was never started.
-    Off,
-    /// The lock is renewed, as far as `max_hold` allows.
-    On,
-    /// Like `On`, but only because nobody has chosen the TTL.
-    Implied,
-    /// The caller has stopped renewal. The background task still reports the loss of the lock.
-    Stopped,
-    /// Like `Stopped`, because the caller has extended a lock whose renewal was implied.
-    EndedByExtend,
-}
-
-impl RenewalMode {
-    pub(crate) const fn is_renewed(self) -> bool {
-        matches!(self, Self::On | Self::Implied)
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RenewalTimer {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    claim::{Claim, ClaimState, lease::Status, schedule::RenewalMode, tally::RoundSummary},
+    claim::{Claim, ClaimState, lease::Status, options::RenewalMode, tally::RoundSummary},
     error::LossReason,
     logging, metrics,
     rt::clock::{self, LeaseInstant},

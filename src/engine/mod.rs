@@ -27,7 +27,7 @@ use self::{
     stall_check::StallCheck, task::Runtimes, turn_guard::Turns,
 };
 use crate::{
-    claim::{Claim, Progress, schedule::RenewalMode},
+    claim::{Claim, Progress, options::RenewalMode},
     error::{Error, LossReason, Result},
     node::Node,
     rt::background::is_in_task,

@@ -6,10 +6,7 @@ use std::{
 };
 
 use crate::{
-    claim::{
-        options::{RenewalConfig, max_interval},
-        schedule::RenewalMode,
-    },
+    claim::options::{RenewalConfig, RenewalMode, max_interval},
     error::{Error, Result},
     logging,
     metrics::Label,

@@ -1,4 +1,4 @@
-//! Defers the timers of locks whose renewal is [implied](crate::claim::schedule::RenewalMode::Implied).
+//! Defers the timers of locks whose renewal is [implied](crate::claim::options::RenewalMode::Implied).
 //!
 //! Most of these locks end long before their first renewal, so waking the background task for each would be wasted. An acquire
 //! only makes sure that the task will search the registry in time. One search serves all locks that were acquired since the
