@@ -20,6 +20,9 @@ everywhere_outside!(
     blocking_close_releases_dropped_guards,
     blocking_lost_returns_closed_when_manager_closes,
     manager_serves_both_threads_and_tasks,
+    thread_adopts_lists_and_releases_lock,
+    thread_checks_nodes,
+    blocking_calls_of_manager_fail_in_async_task,
     blocking_call_in_async_task_returns_config_error,
 );
 
@@ -225,4 +228,46 @@ fn blocking_try_acquire_succeeds_after_drop_with_running_runtime() {
         }
     });
     worker.join().unwrap();
+}
+
+fn thread_adopts_lists_and_releases_lock(fixture: Fixture) {
+    let (first, second) = (fixture.manager(), fixture.manager());
+    let guard = first.lock("k").blocking_acquire().unwrap();
+    runtime().block_on(fixture.wait_until_set("k"));
+    let ticket = guard.into_ticket();
+    let adopted = second.blocking_adopt(ticket.clone()).unwrap();
+    assert_eq!(adopted.fencing_token(), ticket.fencing_token());
+    assert!(first.blocking_list("*", 10).unwrap().keys().eq(["k"]));
+    first.blocking_release("k", adopted.owner_token()).unwrap();
+    assert!(first.blocking_release("k", adopted.owner_token()).unwrap_err().is_not_held());
+    assert!(first.blocking_adopt(ticket).unwrap_err().is_not_held());
+}
+
+fn thread_checks_nodes(fixture: Fixture) {
+    let manager = fixture.manager();
+    let is_up = || manager.blocking_ping().unwrap()[0].round_trip().is_ok();
+    let worst = runtime().block_on(fixture.manager().preflight()).worst();
+    assert!(is_up() && manager.blocking_preflight().unwrap().worst() == worst);
+    if !fixture.is_memory() {
+        fixture.servers().iter().for_each(Server::kill);
+        assert!(!is_up() && !manager.blocking_preflight().unwrap().is_ok());
+    }
+}
+
+fn blocking_calls_of_manager_fail_in_async_task(fixture: Fixture) {
+    let manager = fixture.manager();
+    let guard = manager.lock("k").blocking_acquire().unwrap();
+    let (owner, ticket) = (guard.owner_token().clone(), guard.into_ticket());
+    runtime().block_on(async {
+        for (error, method) in [
+            (manager.blocking_adopt(ticket).unwrap_err(), "await `adopt`"),
+            (manager.blocking_release("k", &owner).unwrap_err(), "await `release`"),
+            (manager.blocking_list("*", 1).unwrap_err(), "await `list`"),
+            (manager.blocking_ping().unwrap_err(), "await `ping`"),
+            (manager.blocking_preflight().unwrap_err(), "await `preflight`"),
+        ] {
+            assert!(error.is_config() && error.to_string().contains(method), "{error}");
+        }
+    });
+    assert!(manager.blocking_inspect("k").unwrap().is_held());
 }
