@@ -9,7 +9,7 @@
 //! // With a server: LockManager::single("redis://127.0.0.1:6379").key_prefix("lock:").build()?
 //! let manager = LockManager::in_memory();
 //!
-//! let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?;
+//! let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?; // not renewed
 //! println!("write with fencing token {}", guard.fencing_token());
 //! guard.extend(Duration::from_secs(10)).await?;
 //! guard.release().await?; // or just drop it
@@ -29,7 +29,7 @@
 //! because a holder can be paused at any point and resume after another client has acquired its lock (Kleppmann, "How
 //! to do distributed locking", 2016).
 //!
-//! **[`acquire`](LockRequest::acquire) does not [renew](guide::using#renewal) a lock whose TTL you have set, and does not stop
+//! **[`acquire`](LockRequest::acquire) does not [renew](guide::using#renewal) a lock with a `ttl`, and does not stop
 //! your work when a lock is lost.** [`run`](LockRequest::run) does both. If you keep the guard yourself, renew such a lock with
 //! [`auto_renew`](LockRequest::auto_renew) or [`start_renewal`](LockGuard::start_renewal), and watch for its loss with
 //! [`while_held`](LockGuard::while_held) or [`lost`](LockGuard::lost).

@@ -87,7 +87,9 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
     }
     let Some(reason) = take_loss(claim, status) else { return false };
     let advice = match (reason, claim.schedule.mode()) {
-        (LossReason::Expired, RenewalMode::Off) => "use `auto_renew` or a longer TTL",
+        (LossReason::Expired, RenewalMode::Off) => {
+            "use `auto_renew`, `start_renewal` or a longer TTL"
+        }
         (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
         (LossReason::Expired, RenewalMode::EndedByExtend) => CAUSE_EXTENDED,
         (LossReason::Expired, RenewalMode::On | RenewalMode::Implied) => {
@@ -96,7 +98,7 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
         (_, RenewalMode::On | RenewalMode::Implied) => {
             "use `while_held` to stop the work at a loss"
         }
-        _ => "use `auto_renew` and `while_held` to stop the work at a loss",
+        _ => "use `auto_renew` or `start_renewal`, and `while_held` to stop the work at a loss",
     };
     logging::warn!(
         target: targets::LOCK,

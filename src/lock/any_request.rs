@@ -40,7 +40,7 @@ use crate::{
 /// # use redlatch::LockManager;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
 /// let manager = LockManager::in_memory();
-/// let request = manager.lock_any(["gpu:0", "gpu:1"]).ttl(Duration::from_secs(10));
+/// let request = manager.lock_any(["gpu:0", "gpu:1"]).wait_timeout(Duration::from_secs(3));
 /// let worker = request.acquire().await?;
 /// assert!(["gpu:0", "gpu:1"].contains(&worker.key()));
 /// # Ok(()) }

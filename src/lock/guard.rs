@@ -33,7 +33,7 @@ use crate::{
 /// # use {redlatch::LockManager, std::time::Duration};
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
 /// let manager = LockManager::in_memory();
-/// let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?;
+/// let guard = manager.lock("invoice:42").ttl(Duration::from_secs(10)).acquire().await?; // not renewed
 ///
 /// let token = guard.fencing_token(); // send it with every write
 /// guard.extend(Duration::from_secs(20)).await?; // the work takes longer than planned
@@ -190,7 +190,7 @@ impl LockGuard {
     /// Whether you still hold the lock, according to the local clock.
     ///
     /// This sends no command. If the key has been deleted in Redis, only the next extend, renewal or
-    /// [`release`](Self::release) detects that.
+    /// [`release`](Self::release) detects that. Do not [`extend`](Self::extend) just to check, because that ends an implied renewal.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.claim().status().validity().inspect_err(|_| self.claim().mark_loss_returned()).is_ok()
@@ -203,7 +203,7 @@ impl LockGuard {
     /// While the lock is valid, this method retries after any failure of the nodes, even a missing ACL permission, so it can
     /// take the rest of the TTL. [`try_extend`](Self::try_extend) does not retry.
     ///
-    /// It never shortens the lock's life and never revives a lock that is gone. On a quorum, it
+    /// It never moves the deadline earlier, and never revives a lock that is gone. On a quorum, it
     /// [restores the key](crate::guide::using#healing) on a minority of nodes that lack it.
     ///
     /// Later renewals and [tickets](Self::into_ticket) use `ttl` if it is longer than the request's TTL, and the request's

@@ -13,8 +13,9 @@ use crate::{
     targets,
     types::{
         retry::Retry,
-        settings::Settings,
+        settings::{Settings, TtlKind},
         token::{self, OwnerToken},
+        validity::check_ttl,
     },
 };
 
@@ -22,8 +23,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
-    /// Whether the lock is renewed even without `auto_renew`, because nobody has chosen its TTL.
-    pub(super) is_renewal_implied: bool,
+    /// The manager's TTL, if the lock is renewed even without `auto_renew`. `ttl` is then this, or a shorter `max_hold`.
+    pub(super) renewed_ttl: Option<Duration>,
     /// The request's own wait timeout. Only this one makes `run_once` wait.
     pub(super) wait_timeout: Option<Duration>,
     /// The manager's wait timeout, or `None` for an election.
@@ -50,7 +51,7 @@ impl Options {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             ttl: settings.ttl,
-            is_renewal_implied: !settings.is_ttl_explicit,
+            renewed_ttl: (settings.ttl_kind != TtlKind::Fixed).then_some(settings.ttl),
             wait_timeout: None,
             default_wait_timeout: settings.wait_timeout,
             retry: settings.retry.clone(),
@@ -74,7 +75,7 @@ impl Options {
     /// because the request applies these only once it holds all its locks.
     pub(super) fn for_lock_all(&self) -> Self {
         let mut options = Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() };
-        options.is_renewal_implied = false;
+        options.renewed_ttl = None;
         options.renewal.max_hold = None;
         options.renewal.on_event = None;
         options
@@ -87,7 +88,7 @@ impl Options {
         renewal.every = renewal.every.map(|every| every.min(self.max_interval(settings)));
         renewal.initial_mode = if self.auto_renew {
             RenewalMode::On
-        } else if self.is_renewal_implied {
+        } else if self.renewed_ttl.is_some() {
             RenewalMode::Implied
         } else {
             RenewalMode::Off
@@ -105,6 +106,9 @@ impl Options {
 
     /// Rejects invalid options with [`Error::Config`].
     pub(super) fn check(&self, settings: &Settings) -> Result<()> {
+        if self.renewal.max_hold == Some(self.ttl) {
+            check_ttl("`max_hold`", self.ttl, settings.clock_drift)?;
+        }
         settings.check_ttl(self.ttl)?;
         settings.check_min_hold(self.min_hold)?;
         self.check_shared()?;
@@ -116,7 +120,7 @@ impl Options {
         let max_hold = self.renewal.max_hold;
         match max_hold.filter(|max_hold| *max_hold < ttl) {
             Some(max_hold) => Err(Error::config(format!(
-                "`max_hold` of {max_hold:?} is shorter than the TTL of {ttl:?}"
+                "`max_hold` of {max_hold:?} is shorter than the TTL of {ttl:?}; set no `ttl`, or a shorter one with `auto_renew`"
             ))),
             None => Ok(()),
         }

@@ -32,7 +32,7 @@ macro_rules! setters {
         #[doc(alias("lease", "expiry"))]
         pub const fn ttl(mut self, ttl: std::time::Duration) -> Self {
             self.options.ttl = ttl;
-            self.options.is_renewal_implied = false;
+            self.options.renewed_ttl = None;
             self
         }
     };
@@ -248,21 +248,24 @@ macro_rules! setters {
         /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
-        /// `max_hold` must be at least the TTL, or acquiring fails with [`Error::Config`](crate::Error::Config). For a
-        /// limit below the default 30 seconds, set the [`ttl`](Self::ttl) too, which then needs `auto_renew`.
+        /// A `max_hold` below the TTL lowers that TTL if [renewal is implied](crate::guide::using#renewal). If the request or the
+        /// manager has a `ttl`, acquiring fails with [`Error::Config`](crate::Error::Config) instead.
         ///
         /// ```
         /// # use std::time::Duration;
         /// # use redlatch::{LockManager, LossReason};
         /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
         /// let manager = LockManager::in_memory();
-        /// let request = manager.lock("report").auto_renew().max_hold(Duration::from_secs(60));
+        /// let request = manager.lock("report").max_hold(Duration::from_secs(60));
         /// let guard = request.await?;
         /// assert_eq!(guard.lost().await, LossReason::Expired); // after a minute
         /// # Ok(()) }
         /// ```
         #[doc(alias = "lock_at_most_for")]
         pub const fn max_hold(mut self, max_hold: std::time::Duration) -> Self {
+            if let Some(ttl) = self.options.renewed_ttl {
+                self.options.ttl = if max_hold.as_nanos() < ttl.as_nanos() { max_hold } else { ttl };
+            }
             self.options.renewal.max_hold = Some(max_hold);
             self
         }

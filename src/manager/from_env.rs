@@ -56,7 +56,7 @@ impl LockManagerBuilder {
     /// use std::time::Duration;
     /// use redlatch::LockManagerBuilder;
     ///
-    /// let manager = LockManagerBuilder::from_env()?.ttl(Duration::from_secs(10)).holder("web-7").build()?;
+    /// let manager = LockManagerBuilder::from_env()?.wait_timeout(Duration::from_secs(10)).holder("web-7").build()?;
     /// # Ok::<(), redlatch::Error>(())
     /// ```
     ///

@@ -20,13 +20,23 @@ use crate::{
 const MIN_DONE_TTL: Duration = Duration::from_millis(1);
 const MAX_DONE_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+/// How a manager's TTL was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TtlKind {
+    /// The program has set none. It is capped at the restart quarantine, and renewal is implied.
+    Default,
+    /// By `renewed_ttl`, so renewal is implied.
+    Renewed,
+    /// By `ttl`.
+    Fixed,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) key_prefix: String,
     /// The default TTL, which a request can override.
     pub(crate) ttl: Duration,
-    /// Whether the program has chosen `ttl`. If not, it is capped at the restart quarantine, and renewal is implied.
-    pub(crate) is_ttl_explicit: bool,
+    pub(crate) ttl_kind: TtlKind,
     pub(crate) retry: Retry,
     /// The default wait timeout, which a request can override.
     pub(crate) wait_timeout: Option<Duration>,
@@ -115,7 +125,7 @@ impl Default for Settings {
         Self {
             key_prefix: String::new(),
             ttl: Duration::from_secs(30),
-            is_ttl_explicit: false,
+            ttl_kind: TtlKind::Default,
             retry: Retry::default(),
             wait_timeout: None,
             clock_drift: ClockDrift::default(),

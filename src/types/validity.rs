@@ -83,7 +83,7 @@ impl Default for ClockDrift {
 
 /// Rejects a TTL that is below 1 ms, is above 24 h, or does not exceed the drift allowance. `name` is the setting's
 /// name in the error.
-pub(super) fn check_ttl(name: &str, ttl: Duration, drift: ClockDrift) -> Result<()> {
+pub(crate) fn check_ttl(name: &str, ttl: Duration, drift: ClockDrift) -> Result<()> {
     if ttl < MIN_TTL || ttl > MAX_TTL {
         return Err(Error::config(format!("the {name} must be from 1 ms to 24 h, not {ttl:?}")));
     }

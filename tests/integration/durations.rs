@@ -10,8 +10,9 @@ use tokio::time::timeout;
 
 use crate::support::{Server, millis, secs, with_timeout};
 
-const BUILDER_SETTERS: [fn(LockManagerBuilder, Duration) -> LockManagerBuilder; 9] = [
+const BUILDER_SETTERS: [fn(LockManagerBuilder, Duration) -> LockManagerBuilder; 10] = [
     LockManagerBuilder::ttl,
+    LockManagerBuilder::renewed_ttl,
     LockManagerBuilder::node_timeout,
     LockManagerBuilder::release_timeout,
     LockManagerBuilder::outage_patience,

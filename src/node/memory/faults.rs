@@ -15,8 +15,8 @@ use crate::node::{Kind, Node};
 /// # use redlatch::{LockManager, LossReason, Node};
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
 /// let (node, faults) = Node::in_memory_with_faults();
-/// let manager = LockManager::single(node).ttl(Duration::from_secs(10)).build()?;
-/// let guard = manager.lock("k").auto_renew().await?;
+/// let manager = LockManager::single(node).renewed_ttl(Duration::from_secs(10)).build()?;
+/// let guard = manager.lock("k").await?;
 /// faults.down();
 /// assert!(manager.lock("other").try_acquire().await.unwrap_err().is_unavailable());
 /// assert_eq!(guard.lost().await, LossReason::Expired); // ten seconds later

@@ -18,7 +18,7 @@ on_servers!(
 /// Far below the TTL of the renewals.
 const SHORT_TTL: Duration = Duration::from_secs(100);
 
-/// Returns `false` if `owner` does not hold the lock. Unlike PEXPIRE, it never shortens the lock.
+/// Returns `false` if `owner` does not hold the lock. Unlike PEXPIRE, it never moves the deadline earlier.
 async fn renew(
     manager: &LockManager,
     key: &str,

@@ -239,6 +239,86 @@ async fn loss_in_outage_is_logged_with_its_cause() {
     assert!(warnings(&trace).iter().any(is_logged), "{:?}", warnings(&trace));
 }
 
+#[tokio::test(start_paused = true)]
+async fn renewed_ttl_keeps_implied_renewal_unless_request_sets_ttl() {
+    let manager = LockManager::single(Node::in_memory()).renewed_ttl(secs(60)).build().unwrap();
+    let guards = lock_each_kind(&manager).await;
+    assert_expires_after(secs(5), &manager.lock("fixed").ttl(secs(5)).await.unwrap()).await;
+    sleep(secs(600)).await;
+    assert!(guards.iter().all(|guard| guard.is_valid() && guard.ttl() == secs(60)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_of_ttl_and_renewed_ttl_applies() {
+    let builder = || LockManager::single(Node::in_memory());
+    let fixed = builder().renewed_ttl(secs(5)).ttl(secs(60)).build().unwrap();
+    let renewed = builder().ttl(secs(5)).renewed_ttl(secs(60)).build().unwrap();
+    let renewed = renewed.lock("k").await.unwrap();
+    assert_expires_after(secs(60), &fixed.lock("k").await.unwrap()).await;
+    sleep(secs(60)).await;
+    assert!(renewed.is_valid() && renewed.ttl() == secs(60));
+}
+
+#[test]
+fn renewed_ttl_above_quarantine_is_refused() {
+    let builder = LockManager::single(Node::in_memory()).restart_quarantine(secs(30));
+    assert!(builder.renewed_ttl(secs(60)).build().unwrap_err().is_config());
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_max_hold_lowers_ttl_of_every_kind_of_lock() {
+    let renewed = LockManager::single(Node::in_memory()).renewed_ttl(secs(60)).build().unwrap();
+    for manager in [manager().0, renewed] {
+        let limit = secs(20);
+        let mut guards = manager.lock_all(["a"]).max_hold(limit).await.unwrap().into_guards();
+        guards.extend([
+            manager.lock("plain").max_hold(limit).await.unwrap(),
+            manager.lock("explicit").max_hold(limit).auto_renew().await.unwrap(),
+            manager.semaphore("permit", 1).max_hold(limit).await.unwrap(),
+        ]);
+        assert_expires_after(limit, &guards[0]).await;
+        sleep(secs(1)).await;
+        assert!(guards.iter().all(|guard| guard.ttl() == limit && !guard.is_valid()));
+        assert!(manager.list("*", 10).await.unwrap().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn longer_max_hold_restores_lowered_ttl() {
+    let guard = manager().0.lock("k").max_hold(secs(1)).max_hold(secs(100)).await.unwrap();
+    assert_eq!(guard.ttl(), DEFAULT_TTL);
+    assert_expires_after(secs(100), &guard).await;
+}
+
+#[tokio::test]
+async fn max_hold_below_fixed_ttl_is_refused_in_either_order() {
+    let (manager, _) = manager();
+    let fixed = LockManager::single(Node::in_memory()).ttl(DEFAULT_TTL).build().unwrap();
+    for request in [
+        manager.lock("k").ttl(DEFAULT_TTL).max_hold(secs(20)),
+        manager.lock("k").max_hold(secs(20)).ttl(DEFAULT_TTL),
+        fixed.lock("k").max_hold(secs(20)),
+    ] {
+        let error = request.await.unwrap_err();
+        assert!(error.is_config() && error.to_string().contains("`auto_renew`"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn max_hold_below_minimum_ttl_is_named_in_error() {
+    let error = manager().0.lock("k").max_hold(Duration::ZERO).await.unwrap_err();
+    assert!(error.is_config() && error.to_string().contains("the `max_hold`"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_about_expired_adopted_lock_names_start_renewal() {
+    let ((manager, _), trace) = (manager(), Trace::start());
+    let guard = manager.adopt(manager.lock("k").await.unwrap().into_ticket()).await.unwrap();
+    sleep(DEFAULT_TTL).await;
+    drop(guard);
+    assert!(warnings(&trace)[0].contains("`start_renewal`"), "{}", trace.text());
+}
+
 /// `advance` moves the clock without running the background task in between, as a blocked runtime does.
 #[tokio::test(start_paused = true)]
 async fn guard_reports_loss_after_runtime_was_blocked() {

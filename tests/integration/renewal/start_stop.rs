@@ -134,7 +134,7 @@ async fn lock_that_was_never_renewed_reports_no_events_and_no_renewal_problem() 
     expired.stop_renewal();
     sleep(secs(31)).await;
     drop(expired);
-    assert!(warnings(&trace)[0].contains("use `auto_renew` or a longer TTL"));
+    assert!(warnings(&trace)[0].contains("use `auto_renew`, `start_renewal` or a longer TTL"));
     let closed = manager.lock("b").on_renewal(events.callback()).await.unwrap();
     manager.close().await;
     assert!(matches!(closed.start_renewal(), Err(Error::Closed)));

@@ -67,9 +67,8 @@ async fn report(tick: Tick, replica: Data<Replica>) -> Result<(), BoxDynError> {
     // The key identifies the run. The scheduled time works for that, because it is the same on all replicas.
     let due = tick.get_timestamp();
     let request = replica.manager.lock(format!("report:{due}"));
-    // Remove `ttl` in a real service: it is only here because `max_hold` may not be below the TTL. The wait is longer than
-    // `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
-    let request = request.ttl(MAX_HOLD).max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2);
+    // The wait is longer than `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
+    let request = request.max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2);
     match request.run_once(Duration::from_secs(60), async |_| Ok(due)).await? {
         Once::Ran(due) => {
             replica.log.print(replica.name, format!("has made report {due}"));

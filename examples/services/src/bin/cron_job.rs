@@ -87,9 +87,8 @@ async fn report(manager: &LockManager, period: u64) -> Result<Once<u64, String>>
 fn request(manager: &LockManager, period: u64) -> LockRequest {
     // The key identifies the run. A nightly job would use the date.
     let request = manager.lock(format!("report:{period}"));
-    // Remove `ttl` in a real service: it is only here because `max_hold` may not be below the TTL. The wait is longer than
-    // `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
-    request.ttl(MAX_HOLD).max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2)
+    // The wait is longer than `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
+    request.max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2)
 }
 
 fn describe(outcome: &Result<Once<u64, String>>) -> String {
@@ -134,7 +133,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn standby_makes_report_while_holder_hangs() {
         let manager = LockManager::in_memory();
-        let _hung = request(&manager, 7).auto_renew().await.unwrap();
+        let _hung = request(&manager, 7).await.unwrap();
         assert_eq!(report(&manager, 7).await.unwrap(), Once::Ran(7));
     }
 }
