@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use redlatch::LockManager;
 use serde_json::Value;
 
 use crate::process::{Running, redlatch, run, run_on};
 use crate::support::shared_process::write_executable;
-use crate::support::{Server, millis, secs, with_timeout};
+use crate::support::{LONG_TTL, Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
 #[tokio::test]
@@ -16,6 +17,16 @@ async fn no_wait_on_held_lock_exits_75() {
     let ended = run_on(&servers, &["run", "--no-wait", "k", "--", "echo", "ran"]).await;
     ended.assert_code(75).assert_stderr("did not acquire k, held by another for another ");
     assert_eq!(ended.out, "");
+}
+
+#[tokio::test]
+async fn lock_with_implied_renewal_is_not_said_to_end() {
+    let servers = [Server::start()];
+    let manager = LockManager::single(servers[0].url()).renewed_ttl(LONG_TTL).build().unwrap();
+    let _guard = manager.lock("k").await.unwrap();
+    run_on(&servers, &["list"]).await.assert_stdout(" unless it is renewed");
+    run_on(&servers, &["inspect", "k"]).await.assert_stdout(" unless it is renewed");
+    run_on(&servers, &["run", "-n", "k", "true"]).await.assert_stderr(" unless it is renewed");
 }
 
 #[tokio::test]
@@ -105,6 +116,7 @@ async fn min_hold_blocks_second_run_of_short_command() {
     run_on(&servers, &args).await.assert_code(0).assert_stdout("ran\n");
     let late = run_on(&servers, &args).await;
     late.assert_code(75).assert_stderr("(released) for another ");
+    assert!(!late.err.contains("renewed"), "{late:?}");
     assert_eq!(late.out, "");
     let too_long = ["run", "--min-hold", "25h", "k", "--", "true"];
     run_on(&servers, &too_long).await.assert_code(64).assert_stderr("min_hold");

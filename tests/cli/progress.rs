@@ -94,10 +94,9 @@ async fn inspect_reports_overdue_renewal_after_holder_dies() {
     run_on(&servers, &["inspect", "k"]).await.assert_code(0).assert_stdout(", renewed");
     holder.signal(rustix::process::Signal::KILL);
     eventually("the renewal is overdue", async || {
-        run_on(&servers, &["inspect", "k"])
-            .await
-            .out
-            .contains(", not renewed in time: it expires in ")
+        let out = run_on(&servers, &["inspect", "k"]).await.out;
+        out.contains(", not renewed in time: it expires in ")
+            && out.contains(" unless it is renewed")
     })
     .await;
 }

@@ -47,7 +47,7 @@ struct Details {
     taken_at: Option<Timestamp>,
     /// Whether renewals are on schedule, if known.
     is_renewed: Option<bool>,
-    /// Whether the lock is held but has no acquisition time, which would be needed to detect renewals.
+    /// Whether the key holds a lock, and not a mark. Its holder may renew it even if that cannot be detected.
     may_be_renewed: bool,
     /// Whether the key may not be a lock at all: it has no expiry, and `break` refuses it.
     may_be_data: bool,
@@ -61,7 +61,7 @@ impl HolderInfo {
         let token = status.owner_token()?;
         let state = HoldState::from_status(status);
         let held_since = status.held_since().map(Timestamp);
-        let may_be_renewed = state == HoldState::Held && held_since.is_none();
+        let may_be_renewed = state == HoldState::Held;
         Some(Self {
             held_by: Some(format_label(status.holder(), token, state)),
             expires_in_ms: status.expires_in().map(millis),
@@ -144,7 +144,7 @@ impl Display for HolderInfo {
             }
             (_, None) => f.write_str(" with no expiry"),
             (Some(false), Some(remaining)) => {
-                write!(f, ", not renewed in time: it expires in {remaining}")
+                write!(f, ", not renewed in time: it expires in {remaining} unless it is renewed")
             }
             (None, Some(remaining)) if self.details.may_be_renewed => {
                 write!(f, " for another {remaining} unless it is renewed")
