@@ -4,10 +4,13 @@
 //! a seed. The reply to a check never sets it. Otherwise the nearest seed would define the cluster, and a cluster that was rebuilt
 //! with new node IDs would be rejected permanently.
 //!
-//! One kind of server is admitted with any IDs: a seed that lists a server, if the cluster has never announced its address on this
-//! connection, neither in a topology nor in a redirect. redis-rs connects to such an address only when it has lost all other sockets, as
-//! after a managed service has replaced every server, and a new connection would trust it too. The known topology alone would not
-//! do: it omits members that have crashed or have no slots, and another Redis can get their addresses.
+//! One server is admitted with any IDs: the URL's only seed, if it lists a server, and the cluster has never announced its address on
+//! this connection, neither in a topology nor in a redirect. A managed service can replace every server behind such a name, and a new
+//! connection would trust it too. The known topology alone would not do: it omits members that have crashed or have no slots, and
+//! another Redis can get their addresses.
+//!
+//! Several seeds get no such trust, because each may be the name of one member. redis-rs returns to the seeds as soon as a command
+//! for all masters finds one socket missing, so another cluster at a crashed member's name could take over the healthy shards too.
 //!
 //! redis-rs discards the error of a failed connect, and returns the `MOVED` of a later try instead. So rejections are recorded here,
 //! and added to the errors that callers get.
@@ -39,8 +42,8 @@ pub(crate) struct Members(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The addresses in the URL that the cluster has not announced so far.
-    unannounced_seeds: Vec<Address>,
+    /// The URL's address, if it has only one, and the cluster has not announced it so far.
+    trusted_seed: Option<Address>,
     known: Option<Topology>,
     /// By announced address. If the cluster announces no host, redis-rs has filled one in.
     rejections: BTreeMap<Address, Rejection>,
@@ -61,8 +64,8 @@ struct Topology {
 }
 
 impl Members {
-    pub(super) fn new(seeds: Vec<Address>) -> Self {
-        Self(Mutex::new(State { unannounced_seeds: seeds, ..State::default() }))
+    pub(super) fn new(only_seed: Option<Address>) -> Self {
+        Self(Mutex::new(State { trusted_seed: only_seed, ..State::default() }))
     }
 
     pub(super) fn is_known(&self) -> bool {
@@ -92,7 +95,8 @@ impl Members {
     pub(super) fn admit(&self, address: &Address, slots: &Value) -> bool {
         let mut state = lock(&self.0);
         let is_member = state.known.as_ref().is_some_and(|known| known.overlaps(slots))
-            || state.unannounced_seeds.contains(address) && listed_servers(slots).next().is_some();
+            || state.trusted_seed.as_ref() == Some(address)
+                && listed_servers(slots).next().is_some();
         if is_member {
             state.rejections.remove(address);
         }
@@ -148,7 +152,7 @@ impl Members {
 
 impl State {
     fn on_announced(&mut self, announced: &Address) {
-        self.unannounced_seeds.retain(|seed| !covers(announced, seed));
+        self.trusted_seed.take_if(|seed| covers(announced, seed));
     }
 
     /// Describes the current rejection of the server that announces this address, if there is one.
@@ -235,7 +239,7 @@ mod tests {
     }
 
     fn members(known: &[Server<'_>]) -> Members {
-        let members = Members::new(vec![address("seed", 1)]);
+        let members = Members::new(Some(address("seed", 1)));
         assert!(members.update(&slots(&[known])));
         members
     }

@@ -2,6 +2,7 @@
 
 use std::thread;
 
+use futures_util::future::join_all;
 use redlatch::deadpool_redis::redis::{self, Value};
 use redlatch::{Error, LockManager, Node, Once};
 
@@ -9,7 +10,7 @@ use crate::cluster_fixture::{Cluster, lists_as_master, node_id, wait_until};
 use crate::proxied_cluster::{ProxiedCluster, close_sockets};
 use crate::support::{
     LONG_TTL, MAX_WAIT, Proxy, Server, advance_clock, all_error_text, eventually, secs,
-    with_timeout,
+    wait_until_all_reply, with_timeout,
 };
 
 /// A key on the second of three masters, which the managers do not have as a seed.
@@ -126,6 +127,32 @@ async fn other_cluster_at_unannounced_address_of_url_grants_no_lock_after_redire
         let error = try_held_lock(&manager).await;
         assert!(error.to_string().contains(NOT_A_MEMBER), "{error}");
     }
+    assert_eq!(other.servers[0].script_calls(), 0);
+}
+
+/// The URL has names, and the cluster announces IP addresses. If a command for all masters finds one socket missing, redis-rs
+/// returns to the seeds, and may then take the topology from any of them.
+#[tokio::test]
+async fn other_cluster_at_one_of_several_names_grants_no_lock_after_ping() {
+    let (proxied, other) = (ProxiedCluster::start(3, 0), Cluster::with_masters(1));
+    proxied.cluster.configure("cluster-require-full-coverage", "no");
+    assert!(proxied.cluster.servers[0].foreign_lock(KEY_ON_FIRST_MASTER, "holder", LONG_TTL));
+    let name = |proxy: &Proxy| format!("redis://localhost:{}", proxy.address().port());
+    let node = || Node::cluster(proxied.proxies.iter().map(name)).unwrap();
+    let managers =
+        [(); 8].map(|()| LockManager::single(node()).node_timeout(secs(10)).build().unwrap());
+    for manager in &managers {
+        wait_until_all_reply(manager).await;
+    }
+    replace_master(&proxied, &other.servers[0]);
+    let check_and_try = async |manager: &LockManager| {
+        for _ in 0..6 {
+            drop(with_timeout(manager.ping()).await);
+            let attempt = manager.lock(KEY_ON_FIRST_MASTER).try_acquire();
+            with_timeout(attempt).await.expect_err("the lock has a second holder");
+        }
+    };
+    join_all(managers.iter().map(check_and_try)).await;
     assert_eq!(other.servers[0].script_calls(), 0);
 }
 
