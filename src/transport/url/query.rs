@@ -223,7 +223,9 @@ impl SettingsBuilder {
             return Ok(());
         };
         if OTHER_DATABASE_NAMES.contains(&&*normalized_name) {
-            self.other_databases.extend(value.parse().map(|number| (name.to_owned(), number)));
+            // Celery accepts a slash before the number.
+            let number = value.strip_prefix('/').unwrap_or(value).parse();
+            self.other_databases.extend(number.map(|number| (name.to_owned(), number)));
         } else if let Some(hint) =
             UnsupportedParam::classify(name, value).and_then(|param| param.hint(self.scheme))
         {

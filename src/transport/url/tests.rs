@@ -194,6 +194,15 @@ fn database_parameter_of_other_client_is_refused_with_form_that_selects_it() {
     }
 }
 
+#[test]
+fn virtual_host_with_slash_is_refused_like_its_number() {
+    for value in ["/3", "%2F3"] {
+        let message = error_message(&format!("redis://a?virtual_host={value}"));
+        assert_eq!(message, error_message("redis://a?virtual_host=3"));
+        assert_eq!(settings(&format!("redis://a/3?virtual_host={value}")).db(), 3);
+    }
+}
+
 #[cfg(feature = "tls-rustls")]
 #[test]
 fn warning_about_certificate_parameter_names_its_replacement() {
