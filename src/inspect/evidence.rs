@@ -39,7 +39,9 @@ impl LockStatus {
     /// The votes that have the holder's value. A shared lock has none.
     pub(super) fn holder_votes(&self) -> impl Iterator<Item = &NodeVote> {
         let value = self.holder.as_ref().map(|holder| &holder.value);
-        self.votes.iter().filter(move |vote| value.is_some() && vote.value() == value)
+        self.votes
+            .iter()
+            .filter(move |vote| value.is_some_and(|value| vote.value_of_lock(value).is_some()))
     }
 }
 

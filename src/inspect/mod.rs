@@ -29,7 +29,7 @@ use crate::{
         stamp::Stamp,
         token::{FencingToken, Mark, OwnerToken},
         validity::majority_size,
-        value_form::ValueForm,
+        value_form::{ValueForm, is_same_lock},
     },
 };
 
@@ -398,6 +398,11 @@ impl NodeVote {
             .filter(|_| !self.is_shared())
     }
 
+    /// Returns the raw value of the key, if it belongs to the same lock as `value`.
+    fn value_of_lock(&self, value: &OwnerToken) -> Option<&OwnerToken> {
+        self.value().filter(|own| is_same_lock(own, value))
+    }
+
     /// Returns how long the key still lives at this node, or `None` for a key without an expiry.
     #[must_use]
     pub fn expires_in(&self) -> Option<Duration> {
@@ -530,7 +535,7 @@ pub(crate) async fn ping(engine: &Engine) -> Vec<NodeHealth> {
 /// Returns the holder whose value is stored on at least `majority_size` nodes.
 fn holder(votes: &[NodeVote], majority_size: usize) -> Option<Holder> {
     let votes_for = |value: &OwnerToken| -> Vec<&NodeVote> {
-        votes.iter().filter(|vote| vote.value() == Some(value)).collect()
+        votes.iter().filter(|vote| vote.value_of_lock(value).is_some()).collect()
     };
     let values = votes.iter().filter_map(NodeVote::value);
     let (value, holder_votes) = values

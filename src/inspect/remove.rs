@@ -76,6 +76,7 @@ async fn release_value(
     let release_id = token.map_or_else(|| hashed_release_id(&identity), u64::from);
     // The other nodes get the release too, because the holder may have healed them since the read.
     let identity_on = |node: usize| Identity {
+        owner: status.votes()[node].value_of_lock(owner).unwrap_or(owner).clone(),
         attempt_id: attempt_ids[node].unwrap_or(attempt_id),
         ..identity.clone()
     };
@@ -177,10 +178,8 @@ fn attempt_ids_to_release(
     status: &LockStatus,
     owner: &OwnerToken,
 ) -> Vec<Option<AttemptId>> {
-    let own_states = status.votes().iter().map(|vote| {
-        let state = vote.state.as_ref().ok()?;
-        (state.value.as_ref() == Some(owner)).then_some(state)
-    });
+    let own_states =
+        status.votes().iter().map(|vote| vote.value_of_lock(owner).and(vote.state.as_ref().ok()));
     let failed_count = status.votes().iter().filter_map(NodeVote::error).count();
     let may_be_lock = |state: &&KeyState| {
         let same_attempt =

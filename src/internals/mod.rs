@@ -18,7 +18,7 @@ use crate::{
 
 #[cfg(feature = "tls-rustls")]
 pub use crate::node::certificates::Certificates;
-pub use crate::types::value_form::{KEPT_SUFFIX, host_and_pid};
+pub use crate::types::value_form::{KEPT_SUFFIX, host_and_pid, is_same_lock};
 
 /// The tracing target of the events about nodes.
 pub const NODE_TARGET: &str = crate::targets::NODE;

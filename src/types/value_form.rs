@@ -84,6 +84,14 @@ pub(crate) fn is_own_in_scripts(value: &OwnerToken) -> bool {
     value.mark().is_some() || ValueForm::of(value).is_own()
 }
 
+/// Whether the values of two nodes belong to the same lock. The lists of one shared lock differ, because each node counts the
+/// ends of the readers by its own clock.
+#[must_use]
+pub fn is_same_lock(one: &OwnerToken, other: &OwnerToken) -> bool {
+    let is_list = |value: &OwnerToken| value.is_reader_list() && ReaderList::parse(value).is_some();
+    one == other || is_list(one) && is_list(other)
+}
+
 /// Returns `<host>-<pid>` from an owner token in the form `<host>-<pid>-<random>`, which is only read.
 #[must_use]
 pub fn host_and_pid(token: &str) -> Option<&str> {

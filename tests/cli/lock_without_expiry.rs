@@ -30,6 +30,41 @@ async fn each_kind_of_lock_without_expiry_exits_78_however_run_gives_up() {
     run_on(&servers, &["run", "-n", "k", "true"]).await.assert_code(0);
 }
 
+/// Each server counts the ends of the readers by its own clock.
+fn store_own_list_of_readers(servers: &[Server]) {
+    for (index, server) in servers.chunks(1).enumerate() {
+        store(server, &format!("readers \u{1}7\nUUID\t60000{index}"), NOTHING);
+    }
+}
+
+#[tokio::test]
+async fn differing_lists_of_readers_exit_78_and_can_be_broken() {
+    for up_count in [3, 2] {
+        let servers = Server::start_many(3);
+        store_own_list_of_readers(&servers);
+        servers[up_count..].iter().for_each(Server::kill);
+        assert_code(&servers, &["-n"], 78).await;
+        run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0);
+        assert!(servers[..up_count].iter().all(|server| server.get("k").is_none()));
+    }
+}
+
+#[tokio::test]
+async fn break_of_differing_lists_spares_live_readers_and_data() {
+    let servers = Server::start_many(3);
+    for (value, commands) in [
+        ("readers \u{1}7\nUUID\t500000", EXPIRY),
+        ("readers \u{1}of a newsletter", NOTHING),
+        ("data", NOTHING),
+    ] {
+        store_own_list_of_readers(&servers[..2]);
+        store(&servers[2..], value, commands);
+        run_on(&servers, &["break", "--yes", "k"]).await.assert_code(0);
+        let has_key: Vec<_> = servers.iter().map(|server| server.get("k").is_some()).collect();
+        assert_eq!(has_key, [false, false, true], "{value:?}");
+    }
+}
+
 #[tokio::test]
 async fn hint_for_permit_without_expiry_names_that_permit() {
     let servers = [Server::start()];

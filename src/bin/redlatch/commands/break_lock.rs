@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::join_all;
 use redlatch::{
     LockManager, LockStatus, Node, NodeVote,
-    internals::{delete_marks, is_outage},
+    internals::{delete_marks, is_outage, is_same_lock},
 };
 use serde::Serialize;
 
@@ -187,7 +187,8 @@ pub(super) fn with_possible_holder(key: &str, status: LockStatus) -> Result<Lock
     let is_certain = status.is_held();
     let status = status.with_possible_holders();
     let is_holder = |owner| {
-        status.readers().iter().chain([&status]).any(|holder| holder.owner_token() == Some(owner))
+        let holders = status.readers().iter().chain([&status]);
+        holders.filter_map(LockStatus::owner_token).any(|holder| is_same_lock(holder, owner))
     };
     let has_no_rival = status.votes().iter().filter_map(NodeVote::owner_token).all(is_holder);
     if status.is_held() && !is_certain && !has_no_rival {
