@@ -68,13 +68,14 @@ impl LostPrefix {
     }
 }
 
-/// Whether `prefix` has a `#` at its start or beside white space. Parsers of env files disagree on what they strip there.
+/// Whether `prefix` has a `#` at its start, directly after white space, or anywhere before it. Parsers of env files disagree on
+/// what they strip there: systemd passes `"app:" #same on all hosts` as `app:#same on all hosts`.
 pub(super) fn has_comment(prefix: &str) -> bool {
     prefix.match_indices('#').any(|(index, sign)| {
         let (before, after) = (&prefix[..index], &prefix[index + sign.len()..]);
         before.is_empty()
             || before.ends_with(char::is_whitespace)
-            || after.starts_with(char::is_whitespace)
+            || after.contains(char::is_whitespace)
     })
 }
 

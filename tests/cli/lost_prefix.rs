@@ -4,7 +4,7 @@ use crate::cluster_fixture::Cluster;
 use crate::process::{Finished, redlatch, run, run_on};
 use crate::support::Server;
 
-const MISTAKES: [(&str, &str); 18] = [
+const MISTAKES: [(&str, &str); 19] = [
     ("REDLATCH_PREFIX", "app:"),
     ("redlatch_key_prefix", "app:"),
     ("\u{feff}REDLATCH_KEY_PREFIX", "app:"),
@@ -16,6 +16,7 @@ const MISTAKES: [(&str, &str); 18] = [
     ("REDLATCH_KEY_PREFIX", "app: #ours"),
     ("REDLATCH_KEY_PREFIX", "app:\t#ours"),
     ("REDLATCH_KEY_PREFIX", "app:# ours"),
+    ("REDLATCH_KEY_PREFIX", "app:#same on all hosts"),
     ("REDLATCH_KEY_PREFX", "app:"),
     ("REDLATCH_KEY_PREFFIX", "app:"),
     ("REDLATCH_KEY_PREFIZ", "app:"),
