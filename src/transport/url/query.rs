@@ -224,7 +224,7 @@ impl SettingsBuilder {
         };
         if OTHER_DATABASE_NAMES.contains(&&*normalized_name) {
             // Celery accepts a slash before the number.
-            let number = value.strip_prefix('/').unwrap_or(value).parse();
+            let number = percent_decode(value).unwrap_or_default().trim_start_matches('/').parse();
             self.other_databases.extend(number.map(|number| (name.to_owned(), number)));
         } else if let Some(hint) =
             UnsupportedParam::classify(name, value).and_then(|param| param.hint(self.scheme))
