@@ -248,6 +248,8 @@ pub(crate) struct KeyState {
     pub(crate) expires_in: Option<Duration>,
     /// The node's fencing counter.
     pub(crate) token: u64,
+    /// `None` if there is no counter, or it has no expiry.
+    pub(crate) counter_expires_in: Option<Duration>,
     /// The attempt ID stored with the counter.
     pub(crate) attempt_id: AttemptId,
     /// Whether the node has recorded that this attempt holds the lock with exactly this token.

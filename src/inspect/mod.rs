@@ -12,7 +12,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use futures_util::future::join_all;
+use futures_util::{Stream, future::join_all, stream::FuturesUnordered};
 
 use crate::{
     claim::{
@@ -24,7 +24,7 @@ use crate::{
     rt::clock,
     types::{
         attempt_id::AttemptId,
-        key::Key,
+        key::{DEFAULT_RETENTION, Key},
         readers::ReaderList,
         stamp::Stamp,
         token::{FencingToken, Mark, OwnerToken},
@@ -85,6 +85,7 @@ impl Holder {
 }
 
 impl LockStatus {
+    #[cfg(test)]
     pub(crate) fn from_votes(votes: Vec<NodeVote>) -> Self {
         Self::on_nodes(majority_size(votes.len()), votes, |_| false)
     }
@@ -416,6 +417,20 @@ impl NodeVote {
         token.map(FencingToken::new)
     }
 
+    /// For a marked key, a lower bound of the time since its lock ended, if the counter shows one. Only for the CLI.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn min_mark_age(&self) -> Option<Duration> {
+        let stamp = self.owner_token()?.stamp(self.fencing_token()?)?;
+        // Each renewal has reset the counter's expiry, and the last one was at most a TTL before the lock ended.
+        let counter_ttl = self.state.as_ref().ok()?.counter_expires_in?;
+        let age = DEFAULT_RETENTION.saturating_sub(counter_ttl).saturating_sub(stamp.max_ttl()?);
+        // If the lock seems to have ended before it began, its manager has a shorter retention.
+        let max_age =
+            (clock::wall_micros() + MAX_CLOCK_SKEW_MICROS).checked_sub(stamp.acquired_at)?;
+        (age <= Duration::from_micros(max_age)).then_some(age)
+    }
+
     /// Returns the error if this node could not be queried.
     #[must_use]
     pub fn error(&self) -> Option<&NodeError> {
@@ -474,18 +489,18 @@ pub(crate) async fn inspect(engine: &Engine, key: String) -> Result<LockStatus> 
 pub(crate) async fn inspect_key(engine: &Engine, key: Arc<Key>) -> Result<LockStatus> {
     engine.check_runtime()?;
     let identity = Identity::without_owner(key);
-    status_from_votes(engine, &identity, read_votes(engine, &identity).await)
+    let reads = (0..engine.quorum.node_count()).map(|node| read_vote(engine, &identity, node));
+    status_from_votes(engine, &identity, join_all(reads).await)
 }
 
-/// Reads the state of `key` from the nodes that reply, even if they are a minority.
-pub(crate) async fn inspect_reachable(engine: &Engine, key: String) -> Result<LockStatus> {
-    let key = engine.build_key(key, engine.settings.fencing(engine.settings.unfenced))?;
-    let votes = read_votes(engine, &Identity::without_owner(key.into())).await;
-    Ok(LockStatus::from_votes(votes).with_possible_holders())
-}
-
-async fn read_votes(engine: &Engine, identity: &Identity) -> Vec<NodeVote> {
-    join_all((0..engine.quorum.node_count()).map(|node| read_vote(engine, identity, node))).await
+/// Reads the state of `key` from every node, and yields the votes as they arrive.
+pub(crate) fn stream_votes(engine: &Engine, key: String) -> Result<impl Stream<Item = NodeVote>> {
+    let key = Arc::new(engine.build_key(key, engine.settings.fencing(engine.settings.unfenced))?);
+    let read = |node| {
+        let identity = Identity::without_owner(key.clone());
+        async move { read_vote(engine, &identity, node).await }
+    };
+    Ok((0..engine.quorum.node_count()).map(read).collect::<FuturesUnordered<_>>())
 }
 
 async fn read_vote(engine: &Engine, identity: &Identity, node: usize) -> NodeVote {
@@ -581,6 +596,7 @@ mod tests {
                 value,
                 expires_in,
                 token,
+                counter_expires_in: None,
                 attempt_id: id,
                 is_held: false,
                 has_ended: false,

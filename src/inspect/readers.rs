@@ -38,6 +38,7 @@ fn reader_vote(vote: &NodeVote, owner: &OwnerToken, expires_in: Option<Duration>
         value: expires_in.map(|_| owner.clone()),
         expires_in,
         token: 0,
+        counter_expires_in: None,
         attempt_id: AttemptId::EMPTY,
         is_held: false,
         has_ended: false,

@@ -178,8 +178,10 @@ fn attempt_ids_to_release(
     status: &LockStatus,
     owner: &OwnerToken,
 ) -> Vec<Option<AttemptId>> {
-    let own_states =
-        status.votes().iter().map(|vote| vote.value_of_lock(owner).and(vote.state.as_ref().ok()));
+    let own_states = status
+        .votes()
+        .iter()
+        .map(|vote| vote.value_of_lock(owner).and_then(|_| vote.state.as_ref().ok()));
     let failed_count = status.votes().iter().filter_map(NodeVote::error).count();
     let may_be_lock = |state: &&KeyState| {
         let same_attempt =

@@ -7,11 +7,11 @@ pub mod parsers;
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{Stream, StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::timeout;
 
 use crate::{
-    Error, LockManager, LockStatus, NodeVote,
+    Error, LockManager, NodeVote,
     engine::outage::QuorumHealth,
     inspect::{self, remove},
 };
@@ -36,14 +36,16 @@ pub fn is_outage(error: &Error) -> bool {
         && matches!(QuorumHealth::from(error), QuorumHealth::Outage(_) | QuorumHealth::Unknown)
 }
 
-/// Like [`LockManager::inspect`], but needs no majority. An owner is the holder if the nodes that failed could complete its
-/// majority.
+/// Like [`LockManager::inspect`], but needs no majority, and yields the votes as they arrive.
 ///
 /// # Errors
 ///
 /// [`Error::Config`] for a key out of range.
-pub async fn inspect_reachable(manager: &LockManager, key: &str) -> Result<LockStatus, Error> {
-    inspect::inspect_reachable(manager.engine(), key.to_owned()).await
+pub fn stream_votes(
+    manager: &LockManager,
+    key: String,
+) -> Result<impl Stream<Item = NodeVote>, Error> {
+    inspect::stream_votes(manager.engine(), key)
 }
 
 /// Like [`LockManager::forget_marks`], but for the marks that `may_delete` accepts. A node that fails during the deletion

@@ -124,7 +124,11 @@ fn decode_released(counter: &Value, variant: impl FnOnce(u64) -> ReleaseReply) -
 
 /// Decodes the fields of an inspect.lua reply that follow the reply code.
 fn decode_key_state(fields: &[Value]) -> Option<Response> {
-    let [value, Value::Int(pttl), token, id, state, turn_flag @ ..] = fields else { return None };
+    let [value, Value::Int(pttl), token, id, state, Value::Int(fence_pttl), turn_flag @ ..] =
+        fields
+    else {
+        return None;
+    };
     let has_turn_flag = match turn_flag {
         [] => false,
         [_] => true,
@@ -135,6 +139,7 @@ fn decode_key_state(fields: &[Value]) -> Option<Response> {
         value: (*pttl != NO_SUCH_KEY).then_some(value),
         expires_in: u64::try_from(*pttl).ok().map(Duration::from_millis),
         token: decode_number(token)?,
+        counter_expires_in: u64::try_from(*fence_pttl).ok().map(Duration::from_millis),
         attempt_id: AttemptId::parse(std::str::from_utf8(decode_bytes(id)?).ok()?)?,
         is_held: decode_bytes(state)? == b"h",
         has_ended: decode_bytes(state)? == b"x",
@@ -316,7 +321,7 @@ mod tests {
             let ours = decode(&Value::Array(vec![int(2), int(token), int(pttl)]));
             prop_assert_eq!(ours.is_ok(), token >= 0);
             let [id, state] = [&b"a1"[..], b"h"].map(|text| Value::BulkString(text.to_vec()));
-            let key_state = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, state]));
+            let key_state = decode(&Value::Array(vec![int(4), bulk, int(pttl), int(token), id, state, int(pttl)]));
             prop_assert_eq!(key_state.is_ok(), token >= 0);
         }
     }

@@ -32,6 +32,14 @@ pub(crate) struct Stamp {
     pub(crate) min_remaining: Option<Duration>,
 }
 
+impl Stamp {
+    /// An upper bound of the lock's TTL, if it is renewed at least every third of the TTL, as it is by default.
+    pub(crate) fn max_ttl(self) -> Option<Duration> {
+        // `min_remaining` is then at least half of the TTL, and its encoding has rounded it down by at most an eighth.
+        Some(self.min_remaining? * 5 / 2)
+    }
+}
+
 /// Overwrites the last eight of the random `digits` with the stamp for `proposal` and `min_remaining`.
 pub(super) fn write_stamp(
     digits: &mut [u8; DIGITS],
@@ -64,7 +72,7 @@ pub(super) fn parse(digits: &str, counter: u64) -> Option<Stamp> {
     Some(Stamp { acquired_at, min_remaining: decode(renewal_code) })
 }
 
-/// FNV-1a, folded to 24 bits. Not cryptographic: a forged stamp could only mislead `inspect`, not affect a lock.
+/// FNV-1a, folded to 24 bits. Not cryptographic: a forged stamp could only mislead a report, not affect a lock.
 fn checksum(digits: &[u8], second: u64) -> u32 {
     let bytes = second.to_le_bytes().into_iter().chain(digits.iter().copied());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

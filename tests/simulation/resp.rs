@@ -102,18 +102,15 @@ impl Value {
             Response::Released(ReleaseReply::NotOurs { counter }) => {
                 vec![Self::Integer(-3), Self::Integer(int(*counter))]
             }
-            Response::Inspected(seen) => {
-                let owner = seen.value.as_ref().map(|owner| owner.as_str().to_owned());
-                let owner = Self::Bulk(owner.unwrap_or_default());
-                vec![
-                    Self::Integer(4),
-                    owner,
-                    pttl(seen.expires_in, -2),
-                    Self::Integer(int(seen.token)),
-                    Self::Bulk(seen.attempt_id.to_hex()),
-                    Self::Bulk(if seen.is_held { "h" } else { "" }.into()),
-                ]
-            }
+            Response::Inspected(seen) => vec![
+                Self::Integer(4),
+                Self::Bulk(seen.value.as_ref().map_or("", |owner| owner.as_str()).to_owned()),
+                pttl(seen.expires_in, -2),
+                Self::Integer(int(seen.token)),
+                Self::Bulk(seen.attempt_id.to_hex()),
+                Self::Bulk(if seen.is_held { "h" } else { "" }.into()),
+                pttl(seen.counter_expires_in, -2),
+            ],
         };
         Self::Array([echo].into_iter().chain(fields).collect())
     }

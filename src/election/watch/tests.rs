@@ -46,6 +46,7 @@ fn vote(reply: Reply, expires_in: Duration) -> NodeVote {
         value,
         expires_in,
         token,
+        counter_expires_in: None,
         attempt_id: AttemptId::EMPTY,
         is_held: true,
         has_ended: false,

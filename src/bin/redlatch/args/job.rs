@@ -122,9 +122,7 @@ pub(crate) struct Run {
     ///
     /// A success marks the key as done, not the command, so each job needs its own key. The mark lasts for the --once
     /// time of the run that set it. A skipped run warns if the mark has over 5s more time left than its own --once.
-    /// It exits with 78 if the marked run also started longer ago than --once, or if the mark has no expiry. With
-    /// --max-hold, it instead exits with 78 if the marked run is known to have started longer ago than --once plus
-    /// --max-hold. A run that this process has waited for is never too old.
+    /// It exits with 78 if the marked run is known to have ended longer ago than --once, or if the mark has no expiry.
     ///
     /// The time, from 1ms to 30 days, counts from the end of the command. For a scheduled job, use less than the shortest
     /// interval minus the job's longest duration, including waiting and failed runs: for example, 12h for a nightly job.

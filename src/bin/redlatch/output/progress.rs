@@ -46,8 +46,6 @@ pub(crate) struct Progress<'a> {
     is_reader: bool,
     /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
-    /// Whether a holder has been found that is not a done mark.
-    has_seen_running: AtomicBool,
     enclosing: EnclosingLocks,
 }
 
@@ -80,7 +78,6 @@ impl<'a> Progress<'a> {
             reporter,
             is_reader: false,
             has_reported: AtomicBool::new(false),
-            has_seen_running: AtomicBool::new(false),
             enclosing: EnclosingLocks::from_env(),
         }
     }
@@ -93,15 +90,6 @@ impl<'a> Progress<'a> {
 
     pub(crate) fn has_reported(&self) -> bool {
         self.has_reported.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn has_seen_running(&self) -> bool {
-        self.has_seen_running.load(Ordering::Relaxed)
-    }
-
-    /// Updates [`has_seen_running`](Self::has_seen_running) without a report.
-    pub(crate) async fn check_if_running(&self) {
-        self.blockers().await;
     }
 
     /// Polls and reports the holder until the future is dropped, or `stop_reason` returns a reason to stop waiting.
@@ -157,7 +145,6 @@ impl<'a> Progress<'a> {
         let inspect = async |key: &String| {
             let status = self.manager.inspect(key).await.ok()?;
             let holder = HolderInfo::from_status(&status)?;
-            self.has_seen_running.fetch_or(!status.is_done(), Ordering::Relaxed);
             let remaining = holder.expires_in_ms.map(Duration::from_millis);
             let may_join = self.is_reader && holder.is_shared();
             Some(Blocker {

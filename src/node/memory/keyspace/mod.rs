@@ -308,10 +308,12 @@ impl Keyspace {
     fn inspect(&self, target: LockTarget<'_>, now: Instant) -> KeyState {
         let found = self.locks.get(target.lock_name);
         let fence = self.fence(target);
+        let stored_fence = target.fence_name.and_then(|name| self.fences.get(name));
         KeyState {
             value: found.map(|(value, _)| value.clone()),
             expires_in: found.map(|(_, expiry)| *expiry - now),
             token: fence.counter,
+            counter_expires_in: stored_fence.map(|(_, expiry)| *expiry - now),
             attempt_id: fence.id,
             is_held: !fence.id.is_empty() && fence.state == AttemptState::Held,
             has_ended: !fence.id.is_empty() && fence.state == AttemptState::Ended,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join;
 use redlatch::{
     Error, LockAnyRequest, LockGuard, LockManager, LockRequest, Node, Once,
     internals::DEFAULT_OUTAGE_TIMEOUT,
@@ -28,27 +27,14 @@ pub(super) async fn acquire(
 ) -> Result<LockGuard, NotAcquired> {
     let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
     let request = build_request(run, manager, reporter)?;
-    let report_wait = async {
-        // The reports begin only after a delay, and the run may have ended by then.
-        let check_running = async {
-            if run.once.is_some() && run.wait.is_some() {
-                progress.check_if_running().await;
-            }
-        };
-        join(check_running, progress.run(|holder| blocking_done_mark(run, holder))).await.1
-    };
-    let result = select! {
+    let guard = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
-        result = Box::pin(acquire_request(run, &request, manager, options)) => result,
-        done = Box::pin(report_wait) => return Err(NotAcquired::MarkedDone(Box::new(done))),
-    };
-    let guard = result.map_err(|not_acquired| match not_acquired {
-        NotAcquired::Done { retry_after, .. } => {
-            NotAcquired::Done { retry_after, was_seen_running: progress.has_seen_running() }
+        result = Box::pin(acquire_request(run, &request, manager, options)) => result?,
+        done = Box::pin(progress.run(|holder| blocking_done_mark(run, holder))) => {
+            return Err(NotAcquired::MarkedDone(Box::new(done)));
         }
-        other => other,
-    })?;
+    };
     let owner = run.job_args.holder();
     let key = guard.key().to_owned();
     let fencing_token = guard.fencing_token().get();
@@ -186,7 +172,7 @@ async fn acquire_once(
     };
     let acquired = request.acquire_once::<(), ()>(done_ttl).await.map_err(name_option)?;
     acquired.map_err(|reason| match reason {
-        Once::Done { retry_after } => NotAcquired::Done { retry_after, was_seen_running: false },
+        Once::Done { retry_after } => NotAcquired::Done { retry_after },
         Once::Running { holder, .. } => NotAcquired::RunningElsewhere { holder },
         _ => NotAcquired::RunningElsewhere { holder: None },
     })

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use redlatch::{
-    LockManager, LockStatus, NodeVote,
-    internals::{DEFAULT_RETENTION, inspect_reachable},
+    LockManager, NodeVote,
+    internals::{DEFAULT_RETENTION, stream_votes},
 };
 
 use super::break_hint::break_hint;
@@ -14,7 +15,7 @@ use crate::{
     output::{event::Event, format, holder::HolderInfo, reporter::Reporter},
 };
 
-/// By how much a done mark's remaining time or age may exceed `--once`, for rounding and small differences between clocks.
+/// By how much a done mark's remaining time may exceed `--once`, for rounding and small differences between clocks.
 const MARK_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// Explains that the key holds a done mark, and how to run the command again.
@@ -32,18 +33,14 @@ fn remove_mark_hint(key: &str, options: &Options) -> String {
 pub(super) async fn report_done(
     run: &Run,
     remaining: Option<Duration>,
-    was_seen_running: bool,
     manager: &LockManager,
     options: &Options,
     reporter: &Reporter,
 ) -> u8 {
-    // A run that this process has seen running has just ended, however long ago it started.
-    let may_be_old =
-        |remaining| !was_seen_running && (run.max_hold.is_some() || outlasts_once(run, remaining));
-    if remaining.is_none_or(may_be_old)
-        && let Ok(status) = inspect_reachable(manager, &run.key).await
-        && let Some(message) = impossible_mark_message(run, &status, options)
+    if let Some(done_ttl) = run.once
+        && let Some(mark) = find_old_mark(manager, &run.key, done_ttl).await
     {
+        let message = old_mark_message(&run.key, &mark, done_ttl, options);
         reporter.emit(&Event::failed(message, exit::CONFIG));
         return exit::CONFIG;
     }
@@ -57,55 +54,56 @@ pub(super) async fn report_done(
     0
 }
 
-/// An error message if the mark in `status` does not stand for a success within the `--once` time.
-///
-/// A long mark of a recent run is accepted, so that `--once` can be shortened host by host.
-fn impossible_mark_message(run: &Run, status: &LockStatus, options: &Options) -> Option<String> {
-    if status.is_done() && status.may_be_data() {
-        return Some(format!(
-            "skipped {}, whose value begins like a done mark, but has no expiry and may be application data: check the key \
-             prefix, or use another key",
-            format::printable(&run.key),
-        ));
+/// Returns a done mark if all marks on the servers that answer are too old. An ordinary skip thus waits for only one server.
+async fn find_old_mark(manager: &LockManager, key: &str, done_ttl: Duration) -> Option<NodeVote> {
+    let mut votes = stream_votes(manager, key.to_owned()).ok()?;
+    let mut marks = Vec::new();
+    while let Some(vote) = votes.next().await {
+        if vote.is_done() {
+            if !is_too_old(&vote, done_ttl) {
+                return None;
+            }
+            marks.push(vote);
+        }
     }
-    let marks: Vec<_> = status.votes().iter().filter(|vote| vote.is_done()).collect();
-    if !marks.is_empty() && marks.iter().all(|mark| mark.expires_in().is_none()) {
-        return Some(format!(
-            "skipped {}, whose done mark has no expiry, as after copying the data; to run it again, {}",
-            format::printable(&run.key),
-            remove_mark_hint(&run.key, options),
-        ));
-    }
-    let age = min_success_age(run, status, &marks).filter(|_| status.is_done())?;
-    let excess = age.checked_sub(run.once?)?;
-    // Without `--max-hold`, the age includes the run itself. Without the run's start, it is only assumed.
-    let is_age_certain = run.max_hold.is_some() && status.taken_at().is_some();
-    long_mark_message(run, status.expires_in(), options).or_else(|| {
-        (is_age_certain && excess > MARK_TOLERANCE).then(|| {
-            format!(
-                "skipped {}, whose done mark is from a run that started longer ago than --once plus --max-hold: a wrong \
-                 clock on either host can cause this too; if --once was shortened, {}",
-                format::printable(&run.key),
-                remove_mark_hint(&run.key, options),
-            )
-        })
-    })
+    // The message must not depend on the order of the replies.
+    marks.into_iter().min_by_key(|mark| (mark.may_be_data(), mark.expires_in().is_none()))
 }
 
-/// A lower bound of the time since the marked run ended, if one is known. Without `--max-hold`, the run is taken to be short.
-fn min_success_age(run: &Run, status: &LockStatus, marks: &[&NodeVote]) -> Option<Duration> {
-    if let Some(started_at) = status.taken_at() {
-        return started_at.elapsed().ok()?.checked_sub(run.max_hold.unwrap_or_default());
+/// Whether `mark` has no expiry, or its run is known to have ended longer ago than `done_ttl`.
+///
+/// The long mark of a recent run is accepted, so that `--once` can be shortened host by host.
+fn is_too_old(mark: &NodeVote, done_ttl: Duration) -> bool {
+    let Some(remaining) = mark.expires_in() else { return true };
+    if mark.fencing_token().is_some() {
+        return mark.min_mark_age().is_some_and(|age| age > done_ttl);
     }
-    // The start is stored in the fencing counter, which expires before a long mark does. A run of this command always has a
-    // counter and a holder name.
-    let has_counter = marks.iter().any(|mark| mark.fencing_token().is_some());
-    (status.holder().is_some() && !has_counter).then_some(DEFAULT_RETENTION)
+    // The counter has probably expired. But it may have been evicted, and an unfenced lock has none. So the mark must have
+    // a holder name, as that of every run has, and be longer than these options allow.
+    mark.holder().is_some() && outlasts_once(remaining, done_ttl) && done_ttl <= DEFAULT_RETENTION
+}
+
+fn old_mark_message(key: &str, mark: &NodeVote, done_ttl: Duration, options: &Options) -> String {
+    let (name, hint) = (format::printable(key), remove_mark_hint(key, options));
+    match mark.expires_in() {
+        Some(_) => format!(
+            "skipped {name}, whose done mark is from a run that ended longer ago than --once {}: if another job uses this \
+             key, give each job its own; if --once was shortened, {hint}",
+            format::exact_duration(done_ttl),
+        ),
+        None if mark.may_be_data() => format!(
+            "skipped {name}, whose value begins like a done mark, but has no expiry and may be application data: check the \
+             key prefix, or use another key"
+        ),
+        None => format!(
+            "skipped {name}, whose done mark has no expiry, as after copying the data; to run it again, {hint}"
+        ),
+    }
 }
 
 /// Whether a mark has more than the `--once` time left, so that a run with these options cannot have set it.
-fn outlasts_once(run: &Run, remaining: Duration) -> bool {
-    run.once.is_some_and(|done_ttl| remaining.saturating_sub(done_ttl) > MARK_TOLERANCE)
+fn outlasts_once(remaining: Duration, done_ttl: Duration) -> bool {
+    remaining.saturating_sub(done_ttl) > MARK_TOLERANCE
 }
 
 /// A warning if the done mark has less than a tenth of the `--once` time left. That time is then probably as long as the
@@ -125,7 +123,7 @@ fn late_skip_warning(run: &Run, remaining: Option<Duration>) -> Option<String> {
 /// A message if the done mark [outlasts `--once`](outlasts_once).
 fn long_mark_message(run: &Run, remaining: Option<Duration>, options: &Options) -> Option<String> {
     let (done_ttl, remaining) = (run.once?, remaining?);
-    outlasts_once(run, remaining).then(|| {
+    outlasts_once(remaining, done_ttl).then(|| {
         format!(
             "skipped {}, whose done mark lasts another {}, longer than --once {}: if another job uses this key, give each \
              job its own; if --once was shortened, {}",
@@ -135,4 +133,26 @@ fn long_mark_message(run: &Run, remaining: Option<Duration>, options: &Options) 
             remove_mark_hint(&run.key, options),
         )
     })
+}
+
+#[cfg(test)]
+#[cfg(feature = "test-util")]
+mod tests {
+    use redlatch::Node;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn recent_mark_ends_search_without_waiting_for_hung_node() {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..3).map(|_| Node::in_memory_with_faults()).unzip();
+        let (manager, done_ttl) =
+            (LockManager::quorum(nodes).build().unwrap(), Duration::from_secs(60));
+        manager.lock("k").auto_renew().await.unwrap().complete(done_ttl).await.unwrap();
+        faults[0].hang();
+        let started = Instant::now();
+        assert!(find_old_mark(&manager, "k", done_ttl).await.is_none());
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
 }

@@ -80,8 +80,8 @@ pub(super) async fn run(
         Err(NotAcquired::MarkedDone(holder)) => {
             report_marked_done(&run, *holder, manager, options, reporter).await
         }
-        Err(NotAcquired::Done { retry_after, was_seen_running }) => {
-            report_done(&run, retry_after, was_seen_running, manager, options, reporter).await
+        Err(NotAcquired::Done { retry_after }) => {
+            report_done(&run, retry_after, manager, options, reporter).await
         }
         Err(NotAcquired::Signal(signal)) => {
             reporter.emit(&Event::Interrupted { key: run.key, signal: signal.as_raw() });

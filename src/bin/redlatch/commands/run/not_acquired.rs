@@ -20,8 +20,6 @@ pub(super) enum NotAcquired {
     /// With `--once`: the command has already succeeded, and the done mark expires after `retry_after`.
     Done {
         retry_after: Option<Duration>,
-        /// Whether this process has waited for the run that set the mark.
-        was_seen_running: bool,
     },
 }
 
