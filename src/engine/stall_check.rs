@@ -26,15 +26,19 @@ use tokio::time::Instant;
 
 use super::Engine;
 use crate::{
-    claim::{Claim, lease::Status},
+    claim::{
+        Claim,
+        lease::{Lease, Status},
+    },
     logging,
     rt::{clock, lock},
     targets,
 };
 
 const CHECKS_PER_TTL: u32 = 10;
-/// A move needs two checks, and then time to connect, even if `start_renewal` is called shortly before the deadline.
-const MIN_CHECKS: u32 = 4;
+/// The first interval is at most this fraction of a new lock's remaining time, and then doubles up to the regular one. A move
+/// needs two checks, and then time to connect, even if `start_renewal` is called shortly before the deadline.
+const FIRST_INTERVAL_DIVISOR: u32 = 8;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// A lock is about to expire once only this fraction of its TTL is left.
 const MARGIN_DIVISOR: u32 = 3;
@@ -44,8 +48,32 @@ const MIN_MARGIN: Duration = Duration::from_secs(1);
 /// The handle to the thread, which ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct StallCheck {
-    interval: Duration,
-    interval_tx: mpsc::Sender<Duration>,
+    regular_interval: Duration,
+    intervals_tx: mpsc::Sender<Intervals>,
+}
+
+/// The times between checks.
+#[derive(Clone, Copy, Debug)]
+struct Intervals {
+    next: Duration,
+    regular: Duration,
+}
+
+impl Intervals {
+    fn for_lease(lease: &Lease) -> Self {
+        let regular = (lease.renewal_ttl() / CHECKS_PER_TTL).max(MIN_INTERVAL);
+        let remaining = lease.valid_until() - clock::now();
+        Self { next: (remaining / FIRST_INTERVAL_DIVISOR).clamp(MIN_INTERVAL, regular), regular }
+    }
+
+    fn shorten_to(&mut self, other: Self) {
+        self.next = self.next.min(other.next);
+        self.regular = self.regular.min(other.regular);
+    }
+
+    fn on_check(&mut self) {
+        self.next = (self.next * 2).min(self.regular);
+    }
 }
 
 impl Engine {
@@ -56,14 +84,12 @@ impl Engine {
             return;
         }
         let Some(lease) = claim.lease() else { return };
-        let remaining = lease.valid_until() - clock::now();
-        let interval =
-            (lease.renewal_ttl() / CHECKS_PER_TTL).min(remaining / MIN_CHECKS).max(MIN_INTERVAL);
+        let intervals = Intervals::for_lease(&lease);
         match &mut *lock(&self.stall_check) {
-            Some(check) => check.shorten_interval(interval),
+            Some(check) => check.shorten_intervals(intervals),
             // A paused clock exists only on its runtime, so the tasks must stay there.
             None if !clock::is_real_time() => {}
-            none => *none = StallCheck::start(Arc::downgrade(self), interval),
+            none => *none = StallCheck::start(Arc::downgrade(self), intervals),
         }
     }
 
@@ -108,35 +134,52 @@ fn is_about_to_expire(claim: &Claim) -> bool {
 
 impl StallCheck {
     /// Returns `None` if the thread cannot be started. The next renewed lock then tries again.
-    fn start(engine: Weak<Engine>, interval: Duration) -> Option<Self> {
-        let (interval_tx, interval_rx) = mpsc::channel();
+    fn start(engine: Weak<Engine>, intervals: Intervals) -> Option<Self> {
+        let (intervals_tx, intervals_rx) = mpsc::channel();
         let builder = thread::Builder::new().name("redlatch-check".to_owned());
-        builder.spawn(move || run(&engine, interval, &interval_rx)).ok()?;
-        Some(Self { interval, interval_tx })
+        builder.spawn(move || run(&engine, intervals, &intervals_rx)).ok()?;
+        Some(Self { regular_interval: intervals.regular, intervals_tx })
     }
 
-    fn shorten_interval(&mut self, interval: Duration) {
-        if interval < self.interval {
-            self.interval = interval;
+    fn shorten_intervals(&mut self, intervals: Intervals) {
+        if intervals.next < self.regular_interval {
+            self.regular_interval = self.regular_interval.min(intervals.regular);
             // Fails only after a move, which makes the check needless.
-            let _sent = self.interval_tx.send(interval);
+            let _sent = self.intervals_tx.send(intervals);
         }
     }
 }
 
-fn run(engine: &Weak<Engine>, mut interval: Duration, interval_rx: &mpsc::Receiver<Duration>) {
+fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Receiver<Intervals>) {
     // A new interval counts from the last check, so that a series of them cannot postpone the next.
     let mut checked_at = Instant::now();
     loop {
-        match interval_rx.recv_timeout(interval.saturating_sub(checked_at.elapsed())) {
-            Ok(shorter) => interval = shorter,
+        match intervals_rx.recv_timeout(intervals.next.saturating_sub(checked_at.elapsed())) {
+            Ok(shorter) => intervals.shorten_to(shorter),
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
                 if engine.upgrade().is_none_or(|engine| engine.check_for_stall().is_break()) {
                     return;
                 }
+                intervals.on_check();
                 checked_at = Instant::now();
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_first_interval_doubles_up_to_shortest_regular_one() {
+        let millis = Duration::from_millis;
+        let mut intervals = Intervals { next: millis(300), regular: millis(300) };
+        intervals.shorten_to(Intervals { next: millis(50), regular: millis(3_000) });
+        for expected in [50, 100, 200, 300, 300] {
+            assert_eq!(intervals.next, millis(expected));
+            intervals.on_check();
         }
     }
 }
