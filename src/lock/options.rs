@@ -106,7 +106,7 @@ impl Options {
 
     /// Rejects invalid options with [`Error::Config`].
     pub(super) fn check(&self, settings: &Settings) -> Result<()> {
-        if self.renewal.max_hold == Some(self.ttl) {
+        if self.renewed_ttl.is_some_and(|ttl| self.ttl < ttl) {
             check_ttl("`max_hold`", self.ttl, settings.clock_drift)?;
         }
         settings.check_ttl(self.ttl)?;

@@ -305,9 +305,15 @@ async fn max_hold_below_fixed_ttl_is_refused_in_either_order() {
 }
 
 #[tokio::test]
-async fn max_hold_below_minimum_ttl_is_named_in_error() {
-    let error = manager().0.lock("k").max_hold(Duration::ZERO).await.unwrap_err();
-    assert!(error.is_config() && error.to_string().contains("the `max_hold`"), "{error}");
+async fn error_about_ttl_names_max_hold_only_if_that_has_lowered_it() {
+    let (request, two_days) = (manager().0.lock("k"), secs(48 * 3_600));
+    for (request, name) in [
+        (request.clone().max_hold(Duration::ZERO), "the `max_hold` must"),
+        (request.ttl(two_days).max_hold(two_days), "the TTL must"),
+    ] {
+        let error = request.await.unwrap_err();
+        assert!(error.is_config() && error.to_string().contains(name), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
