@@ -117,8 +117,7 @@ async fn other_cluster_at_unannounced_address_of_url_grants_no_lock_after_redire
     let cluster = Cluster::with_args(1, &[vec![], vec!["--cluster-announce-port", &port]]);
     let (seed, other) =
         (Proxy::with_listener(listener, &cluster.servers[1]), Cluster::with_masters(1));
-    let node = Node::cluster([cluster.servers[0].url(), seed.url()]).unwrap();
-    let manager = LockManager::single(node).node_timeout(secs(10)).build().unwrap();
+    let manager = manager_with_seed(&seed);
     with_timeout(manager.inspect(KEY)).await.unwrap();
     seed.set_upstream(&other.servers[0]);
     seed.disconnect_all();
