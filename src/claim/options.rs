@@ -38,7 +38,7 @@ pub(crate) enum RenewalMode {
     Off,
     /// The lock is renewed, as far as `max_hold` allows.
     On,
-    /// Like `On`, but only because nobody has chosen the TTL.
+    /// Like `On`, but only because neither the request nor the manager has a `ttl`.
     Implied,
     /// The caller has stopped renewal. The background task still reports the loss of the lock.
     Stopped,

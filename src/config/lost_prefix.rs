@@ -68,8 +68,8 @@ impl LostPrefix {
     }
 }
 
-/// Whether `prefix` has a `#` at its start, directly after white space, or anywhere before it. Parsers of env files disagree on
-/// what they strip there: systemd passes `"app:" #same on all hosts` as `app:#same on all hosts`.
+/// Whether `prefix` has a `#` at its start, behind white space, or with white space anywhere after it. Parsers of env files
+/// disagree on what they strip there: systemd passes `"app:" #same on all hosts` as `app:#same on all hosts`.
 pub(super) fn has_comment(prefix: &str) -> bool {
     prefix.match_indices('#').any(|(index, sign)| {
         let (before, after) = (&prefix[..index], &prefix[index + sign.len()..]);

@@ -417,7 +417,8 @@ impl NodeVote {
         token.map(FencingToken::new)
     }
 
-    /// For a marked key, a lower bound of the time since its lock ended, if the counter shows one. Only for the CLI.
+    /// For a marked key, a lower bound of the time since its lock ended, if the counter shows one. It assumes the default retention
+    /// and renewal interval, and no extend to a longer TTL. Only for the CLI.
     #[doc(hidden)]
     #[must_use]
     pub fn min_mark_age(&self) -> Option<Duration> {

@@ -50,7 +50,7 @@ use crate::{
 ///
 /// # Hold the lock for long enough
 ///
-/// If you set no TTL, [renewal is implied](crate::guide::using#renewal). Otherwise enable
+/// If you set no `ttl`, [renewal is implied](crate::guide::using#renewal). Otherwise enable
 /// [`auto_renew`](crate::LockRequest::auto_renew), call [`start_renewal`](Self::start_renewal) on a lock that you already
 /// hold, or call [`extend`](Self::extend) between the steps of the work.
 ///
@@ -394,7 +394,7 @@ impl LockGuard {
     /// hand over in time.
     ///
     /// Extends and renewals postpone the future. With renewal, the TTL must be at least twice `early`, and the
-    /// interval at most the default, a third of the TTL. A TTL that you set needs [`auto_renew`](crate::LockRequest::auto_renew).
+    /// interval at most the default, a third of the TTL.
     /// The future then completes only if renewals keep failing or have [stopped](crate::LockRequest::max_hold). It completes at
     /// once if less than `early` is left, or if the lock is lost.
     ///

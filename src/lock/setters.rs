@@ -157,7 +157,7 @@ macro_rules! setters {
     };
     (@auto_renew) => {
         /// Renews the lock in the background, every third of its TTL, as long as the guard lives or until you call
-        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off, but without a TTL,
+        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off, but without a `ttl`,
         /// [renewal is implied](crate::guide::using#renewal).
         ///
         /// The lock can still be lost, for example in an outage. That is logged, but does not interrupt your work
