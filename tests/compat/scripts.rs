@@ -163,9 +163,9 @@ async fn chosen_owner_lock_is_shared_with_old_scripts() {
     let guard = with_timeout(manager(&server).lock("k").owner(owner).acquire()).await.unwrap();
     let token = token(&guard).to_string();
     let command = ["EVAL", INSPECT, "2", "k", "{k}:fence", REQUEST_ID];
-    let inspect = || server.query::<(String, i64, String, i64, i64, String, String)>(&command);
+    let inspect = || server.query::<(String, i64, String, i64, i64, String, String, i64)>(&command);
     eventually("the lock is marked as held", async || inspect().6 == "h").await;
-    let (_, _, value, _, counter, id, _) = inspect();
+    let (_, _, value, _, counter, id, ..) = inspect();
     assert_eq!((&*value, counter.to_string()), ("worker-7", token.clone()));
     let join_args = ["worker-7", "900000", &token, "86400000", &id, "adopt"];
     assert_eq!(run_with_id(&server, TOUCH, KEYS, &join_args), [2, counter, 900_000]);
