@@ -66,6 +66,7 @@ impl Election {
         let mut options = Options::new(&engine.settings);
         let max_ttl = engine.settings.restart_quarantine.unwrap_or(DEFAULT_TTL);
         options.ttl = DEFAULT_TTL.min(max_ttl);
+        options.renewed_ttl = None;
         options.unfenced = false;
         options.default_wait_timeout = None;
         options.auto_renew = true;

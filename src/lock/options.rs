@@ -24,7 +24,7 @@ use crate::{
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
     /// The manager's TTL, if the lock is renewed even without `auto_renew`. `ttl` is then this, or a shorter `max_hold`.
-    pub(super) renewed_ttl: Option<Duration>,
+    pub(crate) renewed_ttl: Option<Duration>,
     /// The request's own wait timeout. Only this one makes `run_once` wait.
     pub(super) wait_timeout: Option<Duration>,
     /// The manager's wait timeout, or `None` for an election.

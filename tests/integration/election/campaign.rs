@@ -7,7 +7,7 @@ use std::sync::{
 };
 use std::time::Duration;
 
-use redlatch::{Election, Error, FencingToken, Leader, LeaderWatch, LockGuard, Retry};
+use redlatch::{Election, Error, FencingToken, Leader, LeaderWatch, LockGuard, LockManager, Retry};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -128,7 +128,7 @@ async fn lead_cloned_can_be_spawned_with_borrowed_self_or_trait_object() {
     }
 
     let writes = Arc::new(AtomicU32::new(0));
-    let election = redlatch::LockManager::in_memory().election("e");
+    let election = LockManager::in_memory().election("e");
     let service = Service { election: election.clone(), store: writes.clone() };
     let store = service.store.clone();
     let owned = tokio::spawn(async move {
@@ -240,6 +240,15 @@ async fn invalid_election_settings_return_config_error(fixture: Fixture) {
     assert!(zero_ttl.lead(work).await.unwrap_err().is_config());
     assert!(zero_ttl.observe().changed().await.unwrap_err().is_config());
     assert!(manager.election("e").holder("a/b").lead(work).await.unwrap_err().is_config());
+}
+
+#[tokio::test]
+async fn invalid_election_ttl_is_not_blamed_on_max_hold() {
+    for ttl in [secs(0), millis(2)] {
+        let error = LockManager::in_memory().election("e").ttl(ttl).campaign().await.unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains("TTL") && !text.contains("max_hold"), "{text}");
+    }
 }
 
 async fn observers_see_each_term_once_and_in_order(fixture: Fixture) {
@@ -393,7 +402,7 @@ async fn crashed_leader_is_replaced_within_ttl() {
 #[tokio::test(start_paused = true)]
 async fn lead_warns_once_about_failed_campaigns_until_elected() {
     let (trace, (node, faults)) = (Trace::start(), redlatch::Node::in_memory_with_faults());
-    let manager = redlatch::LockManager::single(node).outage_patience(secs(0)).build().unwrap();
+    let manager = LockManager::single(node).outage_patience(secs(0)).build().unwrap();
     let work = async |_: &LockGuard| ControlFlow::Break(());
     let count = |level: &str| {
         let is_not_elected = |record: &Record| record.fields["message"].starts_with("not elected");
