@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    lock, spawn,
+    displace_lifo_task, lock, spawn,
     task_slot::{SlotTask, TaskSlot},
 };
 use crate::error::{Error, Result};
@@ -142,16 +142,12 @@ impl Background {
         lock(&self.0.running_thread).as_ref().map(|running| running.runtime.clone())
     }
 
-    /// Lets another worker run a task that was just woken.
-    ///
-    /// tokio puts a task that a worker thread wakes into that worker's LIFO slot, from which no other worker can steal
-    /// it. The task would not run while the caller blocks the thread. An empty task takes over the slot, which moves
-    /// the woken one to the worker's queue.
+    /// Lets another worker run a task that was just woken. See [`displace_lifo_task`].
     pub(crate) fn displace_woken_task(&self) {
         if !self.is_dedicated()
             && let Ok(runtime) = Handle::try_current()
         {
-            spawn(&runtime, async {});
+            displace_lifo_task(&runtime);
         }
     }
 

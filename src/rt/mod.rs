@@ -14,7 +14,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Locks `mutex`, ignoring poisoning: critical sections are short, and no panic can leave their data half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -32,4 +32,35 @@ pub(crate) fn spawn(runtime: &Handle, task: impl Future<Output = ()> + Send + 's
     let task = crate::simulation::in_this_process(task);
     // Tasks are never joined: they report their results through shared state.
     drop(runtime.spawn(task));
+    displace_lifo_task(runtime);
+}
+
+/// Lets another worker of `runtime` run a task that this thread has just spawned or woken.
+///
+/// If this thread is a worker, tokio puts such a task into its LIFO slot, from which no other worker can steal it. The task
+/// would not run while the caller blocks the thread. An empty task takes over the slot, which moves the other to the worker's queue.
+fn displace_lifo_task(runtime: &Handle) {
+    if runtime.runtime_flavor() == RuntimeFlavor::MultiThread {
+        drop(runtime.spawn(async {}));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, time::Duration};
+
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    #[test]
+    fn spawned_task_runs_while_its_spawner_blocks_one_worker() {
+        let runtime = Builder::new_multi_thread().worker_threads(2).build().unwrap();
+        let spawner = runtime.spawn(async {
+            let (sender, receiver) = mpsc::channel();
+            spawn(&Handle::current(), async move { sender.send(()).unwrap() });
+            receiver.recv_timeout(Duration::from_secs(30))
+        });
+        runtime.block_on(spawner).unwrap().unwrap();
+    }
 }
