@@ -174,6 +174,7 @@ impl Engine {
         // First, so that no waiter that is woken below can still be giving up its turn when `close` checks for that.
         self.turns.close();
         self.registry.close();
+        self.end_stall_check();
         for claim in self.registry.open_claims().iter().filter(|claim| !claim.is_withdrawn()) {
             claim.mark_lost(LossReason::Closed);
             events::emit_lost(claim);

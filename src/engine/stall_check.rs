@@ -1,12 +1,16 @@
-//! Keeps locks renewed while the background task's runtime is *stalled* (blocked or idle), or has shut down.
+//! Keeps locks renewed while the background task's runtime is *stalled* (blocked, busy or idle), or has shut down.
 //!
-//! While a manager has claims, and has had a renewed lock among them, a plain thread wakes the task at intervals. That is enough
-//! if the runtime has an idle worker: tokio leaves it parked while a blocked worker was the last to poll timers and sockets.
+//! While a manager has claims, and has had a renewed lock among them, a plain thread probes that runtime at intervals. The runtime
+//! is stalled if either probe has not finished by the next check:
 //!
-//! The manager *moves* to its dedicated runtime, permanently, if the task is gone, or if it has not been polled since the last
-//! wake-up and a renewed lock is about to expire. The background, healing and subscriber tasks are dropped, as a shutdown would
-//! drop them, and restart there.
+//! - **The background task is woken.** That alone is enough if the runtime has an idle worker: tokio leaves it parked while a
+//!   blocked worker was the last to poll timers and sockets.
+//! - **A new task waits for a timer.** Busy workers soon run a woken task, but poll timers and sockets only every 61 tasks.
 //!
+//! The manager *moves* to its dedicated runtime, permanently, if the task is gone, or if the runtime is stalled and a renewed lock
+//! is about to expire. The background, healing and subscriber tasks are dropped, as a shutdown would drop them, and restart there.
+//!
+//! - **A lock that is about to expire is not enough,** because an outage has that effect too, and a move would not help then.
 //! - **The move is late,** because it can fail calls in flight, and needs new connections. The server may refuse those, and the
 //!   process may exit before they have carried a release. A short stall costs nothing without a move.
 //! - **The connections are retired, but their drivers are not dropped.** The tasks of redis-rs would outlive a driver, and
@@ -22,7 +26,11 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{
+    runtime::Handle,
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
 use super::Engine;
 use crate::{
@@ -31,7 +39,7 @@ use crate::{
         lease::{Lease, Status},
     },
     logging,
-    rt::{clock, lock},
+    rt::{self, clock, lock},
     targets,
 };
 
@@ -40,6 +48,8 @@ const CHECKS_PER_TTL: u32 = 10;
 /// needs two checks, and then time to connect, even if `start_renewal` is called shortly before the deadline.
 const FIRST_INTERVAL_DIVISOR: u32 = 8;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// The probes detect only delays that exceed the interval. A longer delay than this already makes renewals time out.
+const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// A lock is about to expire once only this fraction of its TTL is left.
 const MARGIN_DIVISOR: u32 = 3;
 /// Leaves time to connect if the TTL is short.
@@ -61,7 +71,7 @@ struct Intervals {
 
 impl Intervals {
     fn for_lease(lease: &Lease) -> Self {
-        let regular = (lease.renewal_ttl() / CHECKS_PER_TTL).max(MIN_INTERVAL);
+        let regular = (lease.renewal_ttl() / CHECKS_PER_TTL).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let remaining = lease.valid_until() - clock::now();
         Self { next: (remaining / FIRST_INTERVAL_DIVISOR).clamp(MIN_INTERVAL, regular), regular }
     }
@@ -73,6 +83,27 @@ impl Intervals {
 
     fn on_check(&mut self) {
         self.next = (self.next * 2).min(self.regular);
+    }
+}
+
+/// A task that needs a timer and then another poll, as the handling of a reply does. It owns the strong reference.
+#[derive(Default)]
+struct TimerProbe(Weak<()>);
+
+impl TimerProbe {
+    /// Spawns the task. Returns `false`, and spawns none, if the previous one is still running.
+    fn probe(&mut self, runtime: &Handle) -> bool {
+        if self.0.strong_count() > 0 {
+            return false;
+        }
+        let running = Arc::new(());
+        self.0 = Arc::downgrade(&running);
+        rt::spawn(runtime, async move {
+            sleep(Duration::from_millis(1)).await;
+            yield_now().await;
+            drop(running);
+        });
+        true
     }
 }
 
@@ -93,8 +124,13 @@ impl Engine {
         }
     }
 
-    /// Wakes the background task, and moves the manager if necessary. Returns whether the thread must go on.
-    fn check_for_stall(self: &Arc<Self>) -> ControlFlow<()> {
+    /// Makes the thread end, but does not join it, because a `tracing` subscriber can block it.
+    pub(super) fn end_stall_check(&self) {
+        *lock(&self.stall_check) = None;
+    }
+
+    /// Probes the background task's runtime, and moves the manager if necessary. Returns whether the thread must go on.
+    fn check_for_stall(self: &Arc<Self>, timer_probe: &mut TimerProbe) -> ControlFlow<()> {
         let mut check = lock(&self.stall_check);
         // Under the mutex, so that a new lock is either seen here, or finds no thread and starts another.
         if self.registry.is_idle() || self.registry.is_closed() {
@@ -102,8 +138,14 @@ impl Engine {
             return ControlFlow::Break(());
         }
         drop(check);
+        let runtime = self.settings.background.task_runtime();
+        // A test can pause the clock after this thread has started.
+        if runtime.as_ref().is_some_and(has_paused_clock) {
+            return ControlFlow::Continue(());
+        }
+        let is_timer_late = runtime.is_some_and(|runtime| !timer_probe.probe(&runtime));
         let must_move = self.task_slot().is_none_or(|task| {
-            !task.probe()
+            (!task.probe() || is_timer_late)
                 && self.registry.open_claims().iter().any(|claim| is_about_to_expire(claim))
         });
         // If the dedicated runtime cannot be started, the next check tries again.
@@ -113,12 +155,17 @@ impl Engine {
         self.quorum.retire_connections();
         self.settings.background.end_movable_tasks();
         self.move_task_to_dedicated_runtime();
-        logging::info!(
+        logging::warn!(
             target: targets::MANAGER,
-            "the runtime is blocked, idle or shut down; background work continues on a dedicated thread"
+            "the runtime is blocked, busy, idle or shut down; background work continues on a dedicated thread"
         );
         ControlFlow::Break(())
     }
+}
+
+fn has_paused_clock(runtime: &Handle) -> bool {
+    let _entered = runtime.enter();
+    !clock::is_real_time()
 }
 
 /// Whether `claim` is a renewed lock that cannot wait any longer for its runtime.
@@ -153,12 +200,14 @@ impl StallCheck {
 fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Receiver<Intervals>) {
     // A new interval counts from the last check, so that a series of them cannot postpone the next.
     let mut checked_at = Instant::now();
+    let mut timer_probe = TimerProbe::default();
     loop {
         match intervals_rx.recv_timeout(intervals.next.saturating_sub(checked_at.elapsed())) {
             Ok(shorter) => intervals.shorten_to(shorter),
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
-                if engine.upgrade().is_none_or(|engine| engine.check_for_stall().is_break()) {
+                let Some(engine) = engine.upgrade() else { return };
+                if engine.check_for_stall(&mut timer_probe).is_break() {
                     return;
                 }
                 intervals.on_check();
@@ -171,6 +220,7 @@ fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Rec
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::LockManager;
 
     #[test]
     fn short_first_interval_doubles_up_to_shortest_regular_one() {
@@ -181,5 +231,47 @@ mod tests {
             assert_eq!(intervals.next, millis(expected));
             intervals.on_check();
         }
+    }
+
+    #[tokio::test]
+    async fn regular_interval_follows_shortest_ttl_within_limits() {
+        let (manager, mut guards) = (LockManager::in_memory(), Vec::new());
+        for (ttl_secs, expected_millis) in [(600, 500), (4, 400), (30, 400)] {
+            let request = manager.lock(ttl_secs.to_string()).ttl(Duration::from_secs(ttl_secs));
+            guards.push(request.auto_renew().await.unwrap());
+            let check = lock(&manager.engine().stall_check);
+            assert_eq!(check.as_ref().unwrap().regular_interval.as_millis(), expected_millis);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_interval_is_short_if_little_of_ttl_is_left() {
+        let guard = LockManager::in_memory().lock("k").ttl(Duration::from_secs(30)).await.unwrap();
+        sleep(guard.remaining().saturating_sub(Duration::from_millis(800))).await;
+        let intervals = Intervals::for_lease(&guard.claim().lease().unwrap());
+        assert_eq!((intervals.next.as_millis(), intervals.regular), (100, MAX_INTERVAL));
+    }
+
+    #[test]
+    fn thread_ends_before_next_check_once_its_handle_is_dropped() {
+        let hour = Duration::from_secs(3_600);
+        let (intervals_tx, intervals_rx) = mpsc::channel();
+        let (ended_tx, ended_rx) = mpsc::channel();
+        thread::spawn(move || {
+            run(&Weak::new(), Intervals { next: hour, regular: hour }, &intervals_rx);
+            ended_tx.send(()).unwrap();
+        });
+        drop(StallCheck { regular_interval: hour, intervals_tx });
+        ended_rx.recv_timeout(Duration::from_secs(30)).unwrap();
+    }
+
+    #[tokio::test]
+    async fn close_drops_handle_to_thread() {
+        let manager = LockManager::in_memory();
+        let guard = manager.lock("k").await.unwrap();
+        assert!(lock(&manager.engine().stall_check).is_some());
+        drop(guard);
+        manager.close().await;
+        assert!(lock(&manager.engine().stall_check).is_none());
     }
 }

@@ -1,8 +1,11 @@
 //! Checks of a manager whose runtime stalls, for every kind of node.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::Duration;
 
-use redlatch::{LockGuard, LockManager, LockRequest};
+use redlatch::{LockGuard, LockManager, LockRequest, RenewalEvent};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -10,6 +13,35 @@ use super::wait::{LONG_TTL, block_until, eventually, poll_times, secs, with_time
 
 /// A manager moves about 4 s after the last renewal, which leaves a loaded machine over a second to connect.
 pub(crate) const STALL_TTL: Duration = secs(6);
+
+const DEDICATED_THREAD: &str = "redlatch";
+
+/// The names of the threads on which a lock's renewals were reported.
+#[derive(Clone, Default)]
+pub(crate) struct RenewalThreads(Arc<Mutex<BTreeSet<String>>>);
+
+impl RenewalThreads {
+    pub(crate) fn record(&self, request: LockRequest) -> LockRequest {
+        let names = self.0.clone();
+        request.on_renewal(move |_: &RenewalEvent| {
+            names.lock().unwrap().insert(thread::current().name().unwrap().to_owned());
+        })
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().unwrap().clear();
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().unwrap().is_empty()
+    }
+
+    /// Waits for the first renewal.
+    pub(crate) fn includes_dedicated(&self) -> bool {
+        block_until("a renewal is reported", || !self.is_empty());
+        self.0.lock().unwrap().contains(DEDICATED_THREAD)
+    }
+}
 
 pub(crate) fn renewed(manager: &LockManager, key: &str) -> LockRequest {
     manager.lock(key).ttl(STALL_TTL).auto_renew()

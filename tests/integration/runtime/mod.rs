@@ -3,6 +3,7 @@
 mod blocking;
 mod blocking_once;
 mod blocking_work;
+mod busy;
 mod cancel;
 mod close;
 mod dedicated;

@@ -1,17 +1,15 @@
 //! Renewed locks whose runtime is blocked, idle or shut down, and the manager's move to its dedicated runtime.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
 use std::thread;
 
-use redlatch::{LockGuard, LockManager, LockRequest, RenewalEvent};
-use tokio::time::{Instant, sleep};
+use redlatch::{LockGuard, LockManager, LockRequest};
+use tokio::time::{Instant, pause, sleep};
 
 use super::runtimes::{runtime, threaded};
 use crate::support::stall::{
-    STALL_TTL, assert_acquires_cancelled_during_stall_leave_no_keys, assert_lock_outlives_stall,
-    block_past_deadline, block_until_next_renewal, renewed,
+    RenewalThreads, STALL_TTL, assert_acquires_cancelled_during_stall_leave_no_keys,
+    assert_lock_outlives_stall, block_past_deadline, block_until_next_renewal, renewed,
 };
 use crate::support::{
     Events, Fixture, LONG_TTL, Proxy, block_until, eventually, everywhere, everywhere_outside,
@@ -28,27 +26,6 @@ everywhere_outside!(
 );
 
 on_servers!(call_in_flight_gets_its_reply_after_move, waiter_in_flight_acquires_after_move);
-
-const DEDICATED_THREAD: &str = "redlatch";
-
-/// The names of the threads on which a lock's renewals were reported.
-#[derive(Clone, Default)]
-struct RenewalThreads(Arc<Mutex<BTreeSet<String>>>);
-
-impl RenewalThreads {
-    fn record(&self, request: LockRequest) -> LockRequest {
-        let names = self.0.clone();
-        request.on_renewal(move |_: &RenewalEvent| {
-            names.lock().unwrap().insert(thread::current().name().unwrap().to_owned());
-        })
-    }
-
-    /// Waits for the first renewal.
-    fn includes_dedicated(&self) -> bool {
-        block_until("a renewal is reported", || !self.0.lock().unwrap().is_empty());
-        self.0.lock().unwrap().contains(DEDICATED_THREAD)
-    }
-}
 
 async fn lock_outlives_blocked_runtime(fixture: Fixture) {
     assert_lock_outlives_stall(&fixture.manager(), &fixture.manager()).await;
@@ -137,10 +114,20 @@ async fn stall_does_not_move_manager_for_locks_whose_renewal_has_ended() {
     let limited = renewed(&manager, "limited").max_hold(STALL_TTL).await.unwrap();
     // The background task runs until it has found that `max_hold` allows no renewal.
     eventually("the first renewal is over", async || limited.remaining() < STALL_TTL / 2).await;
-    threads.0.lock().unwrap().clear();
+    threads.clear();
     block_until("the locks expire", || !stopped.is_valid() && !limited.is_valid());
-    eventually("a renewal is reported", async || !threads.0.lock().unwrap().is_empty()).await;
+    eventually("a renewal is reported", async || !threads.is_empty()).await;
     assert!(!threads.includes_dedicated());
+}
+
+#[tokio::test]
+async fn stall_does_not_move_manager_whose_clock_was_paused_after_acquire() {
+    let (manager, threads) = (LockManager::in_memory(), RenewalThreads::default());
+    let guard = threads.record(renewed(&manager, "k")).await.unwrap();
+    pause();
+    thread::sleep(STALL_TTL);
+    sleep(10 * STALL_TTL).await;
+    assert!(guard.is_valid() && !threads.includes_dedicated());
 }
 
 #[tokio::test]
@@ -158,9 +145,8 @@ fn locks_with_ever_shorter_ttls_do_not_postpone_move() {
     let guard = idle.block_on(renewed(&manager, "k").acquire()).unwrap();
     let (deadline, started) = (guard.valid_until(), Instant::now());
     block_until("the deadline has passed", || {
-        let request =
-            renewed(&manager, "other").ttl(STALL_TTL.saturating_sub(started.elapsed() / 100));
-        drop(main.block_on(request.acquire()).unwrap());
+        let ttl = secs(4).saturating_sub(started.elapsed() / 100);
+        drop(main.block_on(renewed(&manager, "other").ttl(ttl).acquire()).unwrap());
         Instant::now() > deadline
     });
     assert!(guard.is_valid());

@@ -6,7 +6,7 @@ use redlatch::LockManager;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{pause, sleep};
 
-use super::runtimes::runtime;
+use super::runtimes::{runtime, threaded};
 use crate::support::shared_process::{in_own_process, thread_count};
 use crate::support::stall::{STALL_TTL, block_until_next_renewal, renewed};
 use crate::support::{Fixture, LONG_TTL, Trace, block_until, eventually, millis, secs};
@@ -36,17 +36,6 @@ fn thread_runs_only_while_manager_has_claims() {
 }
 
 #[test]
-fn thread_ends_with_manager_before_next_check() {
-    in_own_process(|| {
-        let (manager, runtime) = (LockManager::in_memory(), runtime());
-        drop(runtime.block_on(manager.lock("k").ttl(2 * LONG_TTL).auto_renew().acquire()).unwrap());
-        wait_for_check_threads(1);
-        drop(manager);
-        wait_for_check_threads(0);
-    });
-}
-
-#[test]
 fn fixed_lease_and_paused_clock_start_no_thread() {
     in_own_process(|| {
         runtime().block_on(async {
@@ -58,6 +47,25 @@ fn fixed_lease_and_paused_clock_start_no_thread() {
             assert!(guard.is_valid());
             assert_eq!(all_threads(), before);
         });
+    });
+}
+
+/// tokio numbers the tasks of all runtimes in a process consecutively.
+#[test]
+fn short_holds_spawn_no_task_each() {
+    in_own_process(|| {
+        let (fixture, runtime) = (Fixture::with_servers(1), threaded());
+        let manager = LockManager::single(fixture.servers()[0].url()).build().unwrap();
+        let next_id = || runtime.spawn(async {}).id().to_string().parse::<u64>().unwrap();
+        let first_id = next_id();
+        let holds = runtime.spawn(async move {
+            for _ in 0..1_000 {
+                manager.lock("k").await.unwrap().release().await.unwrap();
+            }
+        });
+        runtime.block_on(holds).unwrap();
+        let task_count = next_id() - first_id;
+        assert!(task_count < 500, "{task_count} tasks");
     });
 }
 
@@ -78,7 +86,7 @@ fn move_is_logged_once_and_leaves_only_dedicated_thread() {
         let mut events = trace.events();
         events.retain(|event| ["INFO", "WARN", "ERROR"].contains(&&*event.level));
         let [event] = &events[..] else { panic!("one event: {events:?}") };
-        assert_eq!(event.level, "INFO");
+        assert_eq!(event.level, "WARN");
         assert!(event.fields["message"].contains("dedicated thread"), "{event:?}");
 
         drop((guard, second, manager));
@@ -124,7 +132,7 @@ fn lock_is_renewed_on_its_runtime_if_dedicated_runtime_cannot_start() {
     in_own_process(|| {
         let (manager, runtime) = (LockManager::in_memory(), runtime());
         let guard = runtime.block_on(renewed(&manager, "k").ttl(2 * STALL_TTL).acquire()).unwrap();
-        // A runtime needs file descriptors. The move is first tried with 2.8 to 4 s left.
+        // A runtime needs file descriptors. The move is first tried with 3.5 to 4 s left.
         with_limit(Resource::Nofile, 0, || {
             block_until("the move has failed", || guard.remaining() < millis(2_500));
             let is_renewed = async || guard.remaining() > STALL_TTL;

@@ -1,0 +1,89 @@
+//! Renewed locks whose runtime runs the background task, but is late with its timers, sockets or other tasks.
+
+use std::sync::Arc;
+use std::thread;
+
+use redlatch::{LockManager, Node};
+use tokio::runtime::Builder;
+use tokio::sync::Semaphore;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep};
+
+use super::runtimes::threaded;
+use crate::support::stall::{
+    RenewalThreads, STALL_TTL, block_past_deadline, block_until_next_renewal, renewed,
+};
+use crate::support::{Fixture, eventually, millis, pool_node, secs, test_node};
+
+/// Has the default node timeout, which a late runtime exceeds.
+fn manager(node: Node) -> LockManager {
+    LockManager::single(node).build().unwrap()
+}
+
+/// The workers soon run a woken task. But they poll timers and sockets only every 61 tasks, which takes longer than the TTL.
+#[test]
+fn lock_outlives_workers_that_always_have_another_task() {
+    let (fixture, mut builder) = (Fixture::with_servers(1), Builder::new_multi_thread());
+    // tokio tunes itself to this interval once it has measured slow tasks.
+    let runtime = builder.worker_threads(2).global_queue_interval(2).enable_all().build().unwrap();
+    let manager = manager(test_node(fixture.servers()[0].url()));
+    let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
+    let job = runtime.spawn(async {
+        let permits = Arc::new(Semaphore::new(4));
+        while let Ok(permit) = permits.clone().acquire_owned().await {
+            tokio::spawn(async move {
+                thread::sleep(millis(200));
+                drop(permit);
+            });
+        }
+    });
+    block_past_deadline(|| guard.valid_until());
+    job.abort();
+}
+
+/// The drop spawns a health check, behind which all later commands wait.
+#[test]
+fn drop_on_idle_connection_before_worker_blocks_does_not_delay_renewal() {
+    let (fixture, runtime) = (Fixture::with_servers(1), threaded());
+    let (manager, threads) =
+        (manager(test_node(fixture.servers()[0].url())), RenewalThreads::default());
+    let kept = runtime.block_on(threads.record(manager.lock("kept")).acquire()).unwrap();
+    let job = runtime.spawn(async move {
+        let dropped = manager.lock("dropped").await.unwrap();
+        sleep(secs(6)).await;
+        drop(dropped);
+        block_until_next_renewal(&kept);
+    });
+    runtime.block_on(job).unwrap();
+    assert!(!threads.includes_dedicated());
+}
+
+/// The background task runs after each step. But a command through a pool passes several tasks, and times out meanwhile.
+#[tokio::test]
+async fn lock_on_pool_outlives_blocking_steps_between_yields() {
+    let (fixture, ttl) = (Fixture::with_servers(1), secs(15));
+    let request = renewed(&manager(pool_node(&fixture.servers()[0].url())), "k").ttl(ttl);
+    let job = tokio::spawn(async move {
+        let (guard, started) = (request.await.unwrap(), Instant::now());
+        while started.elapsed() < ttl * 3 / 2 {
+            thread::sleep(secs(1));
+            yield_now().await;
+            assert!(guard.is_valid());
+        }
+    });
+    job.await.unwrap();
+}
+
+#[tokio::test]
+async fn outage_on_healthy_runtime_does_not_move_manager() {
+    let (fixture, threads) = (Fixture::with_servers(1), RenewalThreads::default());
+    let (server, ttl) = (&fixture.servers()[0], 3 * STALL_TTL);
+    let request = renewed(&manager(test_node(server.url())), "k").ttl(ttl);
+    let guard = threads.record(request).await.unwrap();
+    server.pause();
+    eventually("checks have found the lock about to expire", async || guard.remaining() < ttl / 4)
+        .await;
+    server.resume();
+    eventually("the lock is renewed", async || guard.remaining() > ttl / 2).await;
+    assert!(!threads.includes_dedicated());
+}
