@@ -7,6 +7,9 @@ use crate::node::{Kind, Node};
 
 /// Injects faults into an in-memory node. Created by [`Node::in_memory_with_faults`]. Clones control the same node.
 ///
+/// A fault concerns the `Node` that was returned with this handle, and its clones. To cut off only one instance of a
+/// service, give each instance a node from [`add_client`](Self::add_client).
+///
 /// A node has one fault at a time: the last one that you set, which lasts until you call [`up`](Self::up). All timing
 /// uses tokio's clock, so a test with a paused clock can simulate an hour of outage instantly.
 ///
@@ -36,7 +39,11 @@ impl Node {
     /// Requires the feature `test-util`.
     #[must_use]
     pub fn in_memory_with_faults() -> (Self, Faults) {
-        let store = Arc::new(Store::new());
+        Self::with_faults(Store::new())
+    }
+
+    fn with_faults(store: Store) -> (Self, Faults) {
+        let store = Arc::new(store);
         let name = store.name.clone();
         let kind = Kind::Memory(store.clone());
         (
@@ -47,6 +54,34 @@ impl Node {
 }
 
 impl Faults {
+    /// Returns another node for the same data, and a handle for its own faults. It starts without a fault.
+    ///
+    /// Use it to imitate the crash or the partition of one instance of a service. [`down`](Self::down),
+    /// [`hang`](Self::hang), [`delay`](Self::delay) and [`up`](Self::up) concern only their handle's node and its clones,
+    /// but [`lose`](Self::lose) deletes a key for all clients. A client that is down or hung gets no release notices.
+    ///
+    /// A quorum refuses two clients of one node, as it refuses two clones.
+    ///
+    /// ```
+    /// # use redlatch::{LockManager, Node};
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+    /// let (first_node, first_faults) = Node::in_memory_with_faults();
+    /// let (second_node, _second_faults) = first_faults.add_client();
+    /// let first = LockManager::single(first_node).build()?;
+    /// let second = LockManager::single(second_node).build()?;
+    ///
+    /// let guard = first.lock("k").await?;
+    /// first_faults.down();
+    /// assert!(second.lock("k").try_acquire().await.unwrap_err().is_contended());
+    /// let _successor = second.lock("k").await?; // once the first lock has expired
+    /// assert!(!guard.is_valid());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn add_client(&self) -> (Node, Self) {
+        Node::with_faults(self.store.add_client())
+    }
+
     /// Makes every command to the node fail at once, as if the server were down. No command is executed.
     pub fn down(&self) {
         self.store.faults.set(Fault::Down);
@@ -76,8 +111,8 @@ impl Faults {
         self.store.faults.set(Fault::Delayed(delay));
     }
 
-    /// Deletes a key from the node, as a server that loses data would. `key` is the full name in Redis, including the
-    /// manager's prefix. The holder detects the loss at the next extend or renewal.
+    /// Deletes a key for all clients of the node, as a server that loses data would. `key` is the full name in Redis,
+    /// including the manager's prefix. The holder detects the loss at the next extend or renewal.
     pub fn lose(&self, key: &str) {
         self.store.remove_key(key);
     }

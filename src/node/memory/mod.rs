@@ -30,12 +30,13 @@ use crate::{
     types::{key::Key, token::OwnerToken},
 };
 
-/// The data of an in-memory node. Expiry follows tokio's clock, so that a test can pause it.
+/// The data of an in-memory node, as one client sees it. Expiry follows tokio's clock, so that a test can pause it.
 pub(super) struct Store {
     pub(super) name: Arc<str>,
     /// The outage or delay that a test has injected, if any.
     pub(super) faults: FaultSwitch,
-    contents: Mutex<Contents>,
+    /// Shared with the stores of the node's other clients, which have the same name and their own faults.
+    contents: Arc<Mutex<Contents>>,
 }
 
 #[derive(Default)]
@@ -51,19 +52,22 @@ struct Contents {
 struct Listener {
     key: Arc<Key>,
     on_notice: OnNotice,
+    /// The store through which it subscribed.
+    store: Arc<Store>,
 }
 
 impl Store {
     pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(1);
         let name = format!("memory:{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        Self { name: name.into(), faults: FaultSwitch::new(), contents: Mutex::default() }
+        Self { name: name.into(), faults: FaultSwitch::new(), contents: Arc::default() }
     }
 
     /// Calls `on_notice` for each release of `key` until the returned value is dropped. `on_notice` is first called
     /// with [`Notice::Recheck`], because a release may have happened just before the subscription.
     fn subscribe(self: &Arc<Self>, key: &Arc<Key>, on_notice: &OnNotice) -> MemorySubscription {
-        let listener = Listener { key: key.clone(), on_notice: on_notice.clone() };
+        let listener =
+            Listener { key: key.clone(), on_notice: on_notice.clone(), store: self.clone() };
         let mut contents = lock(&self.contents);
         contents.last_listener_id += 1;
         let id = (key.channel().to_owned(), contents.last_listener_id);
@@ -73,15 +77,22 @@ impl Store {
         MemorySubscription { store: self.clone(), id }
     }
 
-    /// Sends `notice` to the listeners in `range`, with no mutex held.
-    fn notify(&self, range: impl RangeBounds<(String, u64)>, notice: Notice) {
+    /// Sends `notice` to the listeners in `range` whose store `is_recipient`, with no mutex held.
+    fn notify(
+        &self,
+        range: impl RangeBounds<(String, u64)>,
+        notice: Notice,
+        is_recipient: impl Fn(&Self) -> bool,
+    ) {
         let listeners: Vec<_> = lock(&self.contents)
             .listeners
             .range(range)
             .map(|(_, listener)| listener.clone())
             .collect();
-        for Listener { key, on_notice } in listeners {
-            on_notice(&key, notice);
+        for Listener { key, on_notice, store } in listeners {
+            if is_recipient(&store) {
+                on_notice(&key, notice);
+            }
         }
     }
 
@@ -103,7 +114,8 @@ impl Store {
         drop(contents);
         if let Some(notice) = notice {
             let channel = identity.key.channel().to_owned();
-            self.notify((channel.clone(), 0)..=(channel, u64::MAX), notice);
+            let listeners = (channel.clone(), 0)..=(channel, u64::MAX);
+            self.notify(listeners, notice, |store| store.faults.publishes_notices());
         }
         Some(response)
     }
@@ -111,14 +123,23 @@ impl Store {
 
 #[cfg(feature = "test-util")]
 impl Store {
+    /// Returns a store for another client of the same data, without a fault.
+    fn add_client(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            faults: FaultSwitch::new(),
+            contents: self.contents.clone(),
+        }
+    }
+
     /// Deletes the lock or counter with this name.
     fn remove_key(&self, name: &str) {
         lock(&self.contents).keyspace.remove_key(name);
     }
 
-    /// Sends [`Notice::Recheck`] to all listeners.
+    /// Sends [`Notice::Recheck`] to the listeners that subscribed through this store.
     fn notify_missed(&self) {
-        self.notify(.., Notice::Recheck);
+        self.notify(.., Notice::Recheck, |store| std::ptr::eq(store, self));
     }
 }
 

@@ -1,5 +1,7 @@
 //! In-memory nodes.
 
 #[cfg(feature = "test-util")]
+mod client_faults;
+#[cfg(feature = "test-util")]
 mod fault_injection;
 mod paused_clock;
