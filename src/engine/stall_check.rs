@@ -3,8 +3,8 @@
 //! While a manager has claims, and has had a renewed lock among them, a plain thread probes that runtime at intervals. The runtime
 //! is stalled if either probe has not finished by the next check:
 //!
-//! - **The background task is woken.** That alone is enough if the runtime has an idle worker: tokio leaves it parked while a
-//!   blocked worker was the last to poll timers and sockets.
+//! - **The background task is woken.** That alone keeps renewal going if the runtime has an idle worker, which tokio leaves parked
+//!   while a blocked worker was the last to poll timers and sockets.
 //! - **A new task waits for a timer.** Busy workers soon run a woken task, but poll timers and sockets only every 61 tasks.
 //!
 //! The manager *moves* to its dedicated runtime, permanently, if the task is gone, or if the runtime is stalled and a renewed lock
@@ -48,7 +48,8 @@ const CHECKS_PER_TTL: u32 = 10;
 /// needs two checks, and then time to connect, even if `start_renewal` is called shortly before the deadline.
 const FIRST_INTERVAL_DIVISOR: u32 = 8;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The probes detect only delays that exceed the interval. A longer delay than this already makes renewals time out.
+/// The probes detect only delays that exceed the interval. With the default node timeout, a longer delay than this already
+/// makes renewals time out.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// A lock is about to expire once only this fraction of its TTL is left.
 const MARGIN_DIVISOR: u32 = 3;
@@ -140,7 +141,7 @@ impl Engine {
         drop(check);
         let runtime = self.settings.background.task_runtime();
         // A test can pause the clock after this thread has started.
-        if runtime.as_ref().is_some_and(has_paused_clock) {
+        if runtime.as_ref().is_some_and(has_test_clock) {
             return ControlFlow::Continue(());
         }
         let is_timer_late = runtime.is_some_and(|runtime| !timer_probe.probe(&runtime));
@@ -163,7 +164,8 @@ impl Engine {
     }
 }
 
-fn has_paused_clock(runtime: &Handle) -> bool {
+/// Whether a test has paused the clock of `runtime`, even if it has resumed it since.
+fn has_test_clock(runtime: &Handle) -> bool {
     let _entered = runtime.enter();
     !clock::is_real_time()
 }
@@ -252,8 +254,8 @@ mod tests {
         assert_eq!((intervals.next.as_millis(), intervals.regular), (100, MAX_INTERVAL));
     }
 
-    #[test]
-    fn thread_ends_before_next_check_once_its_handle_is_dropped() {
+    /// Starts a thread without a manager, which ends at its first check, due in an hour. The channel reports its end.
+    fn start_slow_check() -> (StallCheck, mpsc::Receiver<()>) {
         let hour = Duration::from_secs(3_600);
         let (intervals_tx, intervals_rx) = mpsc::channel();
         let (ended_tx, ended_rx) = mpsc::channel();
@@ -261,7 +263,20 @@ mod tests {
             run(&Weak::new(), Intervals { next: hour, regular: hour }, &intervals_rx);
             ended_tx.send(()).unwrap();
         });
-        drop(StallCheck { regular_interval: hour, intervals_tx });
+        (StallCheck { regular_interval: hour, intervals_tx }, ended_rx)
+    }
+
+    #[test]
+    fn thread_ends_before_next_check_once_its_handle_is_dropped() {
+        let (check, ended_rx) = start_slow_check();
+        drop(check);
+        ended_rx.recv_timeout(Duration::from_secs(30)).unwrap();
+    }
+
+    #[test]
+    fn shorter_interval_brings_next_check_forward() {
+        let (mut check, ended_rx) = start_slow_check();
+        check.shorten_intervals(Intervals { next: MIN_INTERVAL, regular: MIN_INTERVAL });
         ended_rx.recv_timeout(Duration::from_secs(30)).unwrap();
     }
 

@@ -50,12 +50,14 @@ fn drop_on_idle_connection_before_worker_blocks_does_not_delay_renewal() {
     let kept = runtime.block_on(threads.record(manager.lock("kept")).acquire()).unwrap();
     let job = runtime.spawn(async move {
         let dropped = manager.lock("dropped").await.unwrap();
-        sleep(secs(6)).await;
+        sleep(secs(6)).await; // longer than the silence after which a connection is checked
         drop(dropped);
         block_until_next_renewal(&kept);
     });
+    let pings = fixture.servers()[0].calls("ping");
     runtime.block_on(job).unwrap();
     assert!(!threads.includes_dedicated());
+    assert!(fixture.servers()[0].calls("ping") > pings, "no health check was sent");
 }
 
 /// The background task runs after each step. But a command through a pool passes several tasks, and times out meanwhile.

@@ -130,14 +130,6 @@ async fn stall_does_not_move_manager_whose_clock_was_paused_after_acquire() {
     assert!(guard.is_valid() && !threads.includes_dedicated());
 }
 
-#[tokio::test]
-async fn lock_outlives_blocked_runtime_beside_older_lock_with_long_ttl() {
-    let manager = LockManager::in_memory();
-    let _long = manager.lock("long").ttl(LONG_TTL).auto_renew().await.unwrap();
-    let guard = renewed(&manager, "k").await.unwrap();
-    block_past_deadline(|| guard.valid_until());
-}
-
 /// Each of the other locks shortens the interval between the checks.
 #[test]
 fn locks_with_ever_shorter_ttls_do_not_postpone_move() {
