@@ -80,6 +80,7 @@ macro_rules! link_definitions {
             "[rule f]: crate::guide::proofs#fencing-rule-f\n",
             "[run]: crate::guide::using#work-under-a-lock\n",
             "[runtimes]: crate::guide::configuration#runtimes\n",
+            "[schedule]: crate::guide::cron#changing-the-schedule\n",
             "[sentinel]: crate::guide::configuration#cluster-and-sentinel\n",
             "[servers]: crate::guide::compatibility#servers\n",
             "[settings]: crate::guide::operations#settings-of-the-servers\n",

@@ -128,7 +128,7 @@ async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
     let today = ran().trim().to_owned();
     assert!(today.len() == "2026-11-27".len() && today.starts_with("20"), "{today}");
 
-    let [_, list, again, _] = blocks("sh")[..] else { panic!("expected four sh blocks") };
+    let [_, list, again, _, _] = blocks("sh")[..] else { panic!("expected five sh blocks") };
     hosts[0]
         .shell(list, "bin")
         .await
@@ -136,6 +136,16 @@ async fn same_crontab_on_three_hosts_runs_job_once_without_output() {
         .assert_stdout("nightly  done: it already succeeded on ");
     hosts[1].shell(again, "bin").await.assert_code(0);
     assert_eq!(ran().lines().count(), 2);
+}
+
+#[tokio::test]
+async fn first_run_of_new_schedule_is_skipped_unless_mark_is_removed() {
+    let server = Server::start();
+    let host = Host::new(&server, "echo ran").await;
+    host.cron().finish().await.assert_stdout("ran");
+    host.cron().finish().await.assert_silent();
+    host.shell(blocks("sh")[3], "bin").await.assert_code(0);
+    host.cron().finish().await.assert_stdout("ran");
 }
 
 #[tokio::test]
@@ -151,7 +161,7 @@ async fn breaking_hung_job_lets_another_host_run_it() {
         hosts[0].shell(list, "bin").await.out.contains("nightly  held by ")
     })
     .await;
-    hosts[0].shell(blocks("sh")[3], "bin").await.assert_code(0).assert_stdout("broke nightly");
+    hosts[0].shell(blocks("sh")[4], "bin").await.assert_code(0).assert_stdout("broke nightly");
     let ended = join_all(jobs.into_iter().map(Running::finish)).await;
     let mut outputs: Vec<_> = ended.iter().map(|ended| ended.out.trim()).collect();
     outputs.sort_unstable();
