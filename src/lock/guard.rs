@@ -83,7 +83,7 @@ use crate::{
 /// | [`forget`](Self::forget) | leaves the key until its TTL is over |
 ///
 /// Dropping never blocks and never panics, on any thread, with or without a runtime, unless [your `tracing`
-/// subscriber](crate::guide::operations#tracing) stalls, or panics in a way that is not caught. As long as the connection stays
+/// subscriber](crate::guide::monitoring#tracing) stalls, or panics in a way that is not caught. As long as the connection stays
 /// up, the release reaches each node before any later command of the same manager, so you can take the lock again at
 /// once. If the manager's runtime has shut down, the lock may stay until its TTL ends.
 ///

@@ -298,8 +298,8 @@ async fn skip_for_mark_longer_than_once_warns_even_with_quiet() {
 
 #[tokio::test]
 async fn upload_recipe_is_marked_done_only_if_dump_and_upload_succeed() {
-    let guide = include_str!("../../docs/cli.md");
-    let (_, section) = guide.split_once("### Which processes are stopped").unwrap();
+    let guide = include_str!("../../docs/signals-and-processes.md");
+    let (_, section) = guide.split_once("## Which processes are stopped").unwrap();
     let (_, rest) = section.split_once("```bash\n").unwrap();
     let (recipe, _) = rest.split_once("```").unwrap();
     let servers = [Server::start()];

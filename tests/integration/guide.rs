@@ -97,7 +97,7 @@ fn every_span_and_event_has_documented_target() {
     }
     assert_eq!(Vec::from_iter(&used), ["ACQUIRE", "ELECTION", "LOCK", "MANAGER", "NODE"]);
     let code = read(&root().join("src/targets.rs"));
-    let manual = read(&root().join("docs/operations.md"));
+    let manual = read(&root().join("docs/monitoring.md"));
     for name in used {
         let target = format!("redlatch::{}", name.to_lowercase());
         assert!(code.contains(&format!("{name}: &str = \"{target}\"")), "{name} has changed");

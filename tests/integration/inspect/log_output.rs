@@ -70,8 +70,8 @@ async fn life_of_lock_is_logged_as_documented_in_memory() {
         ),
     ];
     assert_eq!(lines, expected.join("\n"));
-    let manual = include_str!("../../../docs/operations.md");
-    assert!(expected.iter().all(|line| manual.contains(line)), "operations.md shows other lines");
+    let manual = include_str!("../../../docs/monitoring.md");
+    assert!(expected.iter().all(|line| manual.contains(line)), "monitoring.md shows other lines");
 }
 
 #[tokio::test(start_paused = true)]

@@ -303,11 +303,11 @@ fn matchers(text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The table in `docs/operations.md` lists exactly the metrics that are recorded.
+/// The table in `docs/monitoring.md` lists exactly the metrics that are recorded.
 #[test]
 fn guide_lists_every_recorded_metric() {
     let sources =
-        [include_str!("../../../src/metrics.rs"), include_str!("../../../docs/operations.md")];
+        [include_str!("../../../src/metrics.rs"), include_str!("../../../docs/monitoring.md")];
     let [recorded, documented] = sources.map(|text| names(text).collect::<BTreeSet<_>>());
     assert_eq!(recorded, documented);
     assert!(recorded.len() > 10);
