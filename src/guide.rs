@@ -69,6 +69,7 @@ macro_rules! link_definitions {
             "[number of nodes]: crate::guide::operations#number-of-nodes\n",
             "[once]: crate::guide::recipes#a-job-that-should-succeed-once\n",
             "[operations]: crate::guide::operations\n",
+            "[order]: crate::guide::promises#limits-of-the-order-of-waiters\n",
             "[outage]: crate::guide::using#outages\n",
             "[payment]: crate::guide::recipes#a-payment\n",
             "[permissions]: crate::guide::operations#acl-permissions\n",

@@ -99,6 +99,8 @@ impl Election {
 
     /// Waits until elected. The lock is renewed while the guard lives. To resign, release or drop the guard.
     ///
+    /// A limit on [the manager's retries](crate::LockManagerBuilder::retry) can end the wait earlier.
+    ///
     /// # Cancel safety
     ///
     /// As [`LockRequest::acquire`].

@@ -67,7 +67,8 @@ impl LockAnyRequest {
     /// one manager, waiters are served in order of arrival. Between managers,
     /// [the order](crate::guide::using#fairness) is best effort.
     ///
-    /// If the key that this manager released last is one of the request's, the request tries that key first.
+    /// If the key that this manager released last is one of the request's, the request tries that key first. To retry a
+    /// failed job on another resource, leave out the key on which it failed.
     ///
     /// A request waits in line for at most four keys at a time. If their holds are long while other keys are released,
     /// it moves on to those, and can wait for about four holds instead of two. In a group of more than 16 keys, it

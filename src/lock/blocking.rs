@@ -70,6 +70,9 @@ macro_rules! blocking_requests {
             /// `Ok` means that the lock was held until the work ended. The work is not interrupted if the lock is lost,
             /// so long-running work should check [`is_valid`](crate::LockGuard::is_valid) between its steps.
             ///
+            /// A thread cannot be cancelled. If a web handler has started it with `spawn_blocking`, and its client
+            /// disconnects during the wait, the thread still takes the lock and does the work.
+            ///
             /// # Errors
             ///
             /// As [`blocking_acquire`](Self::blocking_acquire), and [`Error::Lost`] if the lock was lost before the

@@ -336,7 +336,8 @@ impl LockGuard {
     /// **Do not rely on code after `lost()` inside [`run`](crate::LockRequest::run),
     /// [`run_once`](crate::LockRequest::run_once), [`lead`](crate::Election::lead),
     /// [`lead_cloned`](crate::Election::lead_cloned) or [`while_held`](Self::while_held).** A loss drops their work before
-    /// that code can run. [Clean up in a destructor](crate::guide::using#the-life-of-a-guard) instead.
+    /// that code can run, even with a biased `select!`. [Clean up in a destructor](crate::guide::using#the-life-of-a-guard)
+    /// instead.
     ///
     /// # Cancel safety
     ///
