@@ -58,7 +58,8 @@ impl Faults {
     ///
     /// Use it to imitate the crash or the partition of one instance of a service. [`down`](Self::down),
     /// [`hang`](Self::hang), [`delay`](Self::delay) and [`up`](Self::up) concern only their handle's node and its clones,
-    /// but [`lose`](Self::lose) deletes a key for all clients. A client that is down or hung gets no release notices.
+    /// but [`lose`](Self::lose) deletes a key for all clients. A client that is down or hung gets no release notices,
+    /// and only `up` wakes its waiters afterwards.
     ///
     /// A quorum refuses two clients of one node, as it refuses two clones.
     ///
