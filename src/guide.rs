@@ -21,6 +21,7 @@ macro_rules! link_definitions {
             "[claims]: crate::guide::architecture#claims\n",
             "[cluster]: crate::guide::cluster_and_sentinel#cluster\n",
             "[cluster addresses]: crate::guide::cluster_and_sentinel#addresses-of-the-servers\n",
+            "[cluster keys]: crate::guide::cluster_and_sentinel#keys-and-traffic\n",
             "[command]: crate::guide::cli\n",
             "[compatibility]: crate::guide::compatibility\n",
             "[conditions]: crate::guide::proofs#conditions-of-promises-10-to-13\n",

@@ -99,7 +99,7 @@ impl Election {
 
     /// Waits until elected. The lock is renewed while the guard lives. To resign, release or drop the guard.
     ///
-    /// A limit on [the manager's retries](crate::LockManagerBuilder::retry) can end the wait earlier.
+    /// A limit on [the manager's retries](crate::LockManagerBuilder::retry) can end the wait before the candidate is elected.
     ///
     /// # Cancel safety
     ///

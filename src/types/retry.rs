@@ -31,8 +31,8 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 /// other processes for a lock that has just become free, and while it is next in line behind readers on a quorum.
 ///
 /// A waiter that follows these delays also makes an attempt shortly before its [wait
-/// timeout](crate::LockRequest::wait_timeout) ends. That attempt does not count towards `max_retries`. Once the waiter
-/// is [next in line](crate::guide::using#fairness), it polls at least every 200 ms.
+/// timeout](crate::LockRequest::wait_timeout) ends. That attempt does not count towards `max_retries`. Behind a
+/// redlatch lock, a waiter without notices polls at least every 200 ms once it is [next in line](crate::guide::using#fairness).
 ///
 /// With `max_retries`, every waiter also makes an attempt at the end of each delay. Only those attempts
 /// count as retries, also in errors and metrics. So on a lock that stays busy, the request lasts for the sum of its
