@@ -36,7 +36,8 @@ impl RenewalThreads {
         self.0.lock().unwrap().is_empty()
     }
 
-    /// Waits for the first renewal.
+    /// Waits for the report of the first renewal. The guard must still be held, because the deadline moves before that
+    /// report, and a released lock gets none.
     pub(crate) fn includes_dedicated(&self) -> bool {
         block_until("a renewal is reported", || !self.is_empty());
         self.0.lock().unwrap().contains(DEDICATED_THREAD)

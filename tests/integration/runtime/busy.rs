@@ -53,9 +53,10 @@ fn drop_on_idle_connection_before_worker_blocks_does_not_delay_renewal() {
         sleep(secs(6)).await; // longer than the silence after which a connection is checked
         drop(dropped);
         block_until_next_renewal(&kept);
+        kept
     });
     let pings = fixture.servers()[0].calls("ping");
-    runtime.block_on(job).unwrap();
+    let _kept = runtime.block_on(job).unwrap();
     assert!(!threads.includes_dedicated());
     assert!(fixture.servers()[0].calls("ping") > pings, "no health check was sent");
 }

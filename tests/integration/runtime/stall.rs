@@ -86,8 +86,9 @@ fn idle_worker_renews_lock_of_blocked_worker(fixture: Fixture) {
         let guard = request.await.unwrap();
         sleep(millis(200)).await;
         block_until_next_renewal(&guard);
+        guard
     });
-    runtime.block_on(job).unwrap();
+    let _guard = runtime.block_on(job).unwrap();
     assert!(!threads.includes_dedicated());
 }
 
