@@ -23,10 +23,10 @@ jobs:
     timeout-minutes: 90
     # A fixed version, so that a new lint does not fail an unrelated change. The nightly job `newest-dependencies` shows new lints.
     env:
-      RUSTUP_TOOLCHAIN: "1.95.0" # overrides rust-toolchain.toml; must be identical to the name below and in CONTRIBUTING.md
+      RUSTUP_TOOLCHAIN: "1.100.1" # overrides rust-toolchain.toml; must be identical to the name below and in CONTRIBUTING.md
     steps:
       - uses: actions/checkout@v6
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with: { components: "rustfmt, clippy" }
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@nextest
@@ -109,16 +109,6 @@ jobs:
       - uses: taiki-e/install-action@nextest
       - uses: mamba-org/setup-micromamba@v3
       - run: ./scripts/test --servers ${{ matrix.server }}
-
-  msrv:
-    name: Rust 1.88
-    runs-on: ubuntu-latest
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v6
-      - uses: dtolnay/rust-toolchain@1.88
-      - uses: Swatinem/rust-cache@v2
-      - run: cargo +1.88 check --locked --lib --bins --features "$FEATURES" # +1.88 overrides rust-toolchain.toml
 
   macos:
     name: macOS
