@@ -64,7 +64,7 @@
 //! # Features
 //!
 //! `deadpool` is on by default. The others are `cluster`, `sentinel`, `tls-rustls`, `tls-native-tls`, `metrics`,
-//! `metrics-025`, `serde`, `test-util` and `cli`: see [what each adds](guide::configuration#features).
+//! `serde`, `test-util` and `cli`: see [what each adds](guide::configuration#features).
 //!
 //! redlatch needs tokio, and Redis 6.2 or later or Valkey.
 
@@ -99,7 +99,7 @@ pub use deadpool_redis;
 #[cfg(feature = "deadpool")]
 pub use redis;
 
-#[cfg(any(feature = "metrics", feature = "metrics-025"))]
+#[cfg(feature = "metrics")]
 pub use crate::metrics::describe_metrics;
 #[cfg(feature = "test-util")]
 pub use crate::node::memory::faults::Faults;

@@ -1,5 +1,5 @@
-//! Metrics through the `metrics` facade. Each version of it has its own global recorder, and so its own feature. Without
-//! any, recording is a no-op.
+//! Metrics through the `metrics` facade. Without that feature, recording is a no-op. A panic in the application's recorder
+//! is ignored.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, LossReason};
 
-pub(crate) const IS_ENABLED: bool = cfg!(any(feature = "metrics", feature = "metrics-025"));
+pub(crate) const IS_ENABLED: bool = cfg!(feature = "metrics");
 
 const ACQUIRE: &str = "redlatch_acquire_seconds";
 const ATTEMPTS: &str = "redlatch_acquire_attempts";
@@ -20,24 +20,6 @@ const GUARDS: &str = "redlatch_guards";
 const WAITERS: &str = "redlatch_waiters";
 const NODE: &str = "redlatch_node_seconds";
 const NODE_FAILURES: &str = "redlatch_node_failures_total";
-
-/// Runs the statements once for each enabled version of the `metrics` crate, which they can name as `facade`. A panic in
-/// the application's recorder is ignored.
-#[cfg(any(feature = "metrics", feature = "metrics-025"))]
-macro_rules! for_each_facade {
-    ($($statements:tt)*) => {
-        #[cfg(feature = "metrics")]
-        {
-            use ::metrics as facade;
-            crate::rt::ignore_panic(|| { $($statements)* });
-        }
-        #[cfg(feature = "metrics-025")]
-        {
-            use ::metrics_025 as facade;
-            crate::rt::ignore_panic(|| { $($statements)* });
-        }
-    };
-}
 
 /// The user's label for a kind of lock. Attached to every metric about locks.
 pub(crate) type Label = Option<&'static str>;
@@ -157,10 +139,10 @@ pub(crate) fn record_node_failure(node: &str) {
 /// ```
 /// redlatch::describe_metrics();
 /// ```
-#[cfg(any(feature = "metrics", feature = "metrics-025"))]
+#[cfg(feature = "metrics")]
 pub fn describe_metrics() {
-    for_each_facade! {
-        use facade::{Unit, describe_counter, describe_gauge, describe_histogram};
+    use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
+    crate::rt::ignore_panic(|| {
         describe_histogram!(ACQUIRE, Unit::Seconds, "duration of an acquire, including waiting");
         describe_histogram!(ATTEMPTS, Unit::Count, "attempts per acquire");
         describe_histogram!(
@@ -176,7 +158,7 @@ pub fn describe_metrics() {
         describe_gauge!(WAITERS, Unit::Count, "acquires queued in this process");
         describe_histogram!(NODE, Unit::Seconds, "command latency per node");
         describe_counter!(NODE_FAILURES, Unit::Count, "failed commands per node");
-    }
+    });
 }
 
 /// An optional metric label, as name and value.
@@ -186,25 +168,20 @@ fn lock_label(label: Label) -> Pair<'static> {
     label.map(|label| ("label", label))
 }
 
-#[cfg(any(feature = "metrics", feature = "metrics-025"))]
+#[cfg(feature = "metrics")]
 mod recorder {
-    use super::Pair;
+    use metrics::{Label, counter, gauge, histogram};
 
-    /// Converts the pairs to the labels of the enclosing `facade`.
-    macro_rules! labels {
-        ($pairs:expr) => {
-            Vec::from_iter(
-                $pairs
-                    .iter()
-                    .flatten()
-                    .map(|&(name, value)| facade::Label::new(name, value.to_owned())),
-            )
-        };
+    use super::Pair;
+    use crate::rt::ignore_panic;
+
+    fn labels(pairs: &[Pair<'_>]) -> Vec<Label> {
+        pairs.iter().flatten().map(|&(name, value)| Label::new(name, value.to_owned())).collect()
     }
 
     /// Increments a counter.
     pub(super) fn increment_counter<const N: usize>(name: &'static str, pairs: [Pair<'_>; N]) {
-        for_each_facade! { facade::counter!(name, labels!(pairs)).increment(1); }
+        ignore_panic(|| counter!(name, labels(&pairs)).increment(1));
     }
 
     /// Records a value in a histogram. `value` is a closure, so that it is not computed if metrics are disabled.
@@ -213,17 +190,16 @@ mod recorder {
         pairs: [Pair<'_>; N],
         value: impl FnOnce() -> f64,
     ) {
-        let value = value();
-        for_each_facade! { facade::histogram!(name, labels!(pairs)).record(value); }
+        ignore_panic(|| histogram!(name, labels(&pairs)).record(value()));
     }
 
     /// Adds `by` to a gauge.
     pub(super) fn add_to_gauge<const N: usize>(name: &'static str, pairs: [Pair<'_>; N], by: f64) {
-        for_each_facade! { facade::gauge!(name, labels!(pairs)).increment(by); }
+        ignore_panic(|| gauge!(name, labels(&pairs)).increment(by));
     }
 }
 
-#[cfg(not(any(feature = "metrics", feature = "metrics-025")))]
+#[cfg(not(feature = "metrics"))]
 mod recorder {
     use super::Pair;
 

@@ -14,7 +14,7 @@ concurrency:
 
 env:
   CARGO_TERM_COLOR: always
-  FEATURES: serde,metrics,metrics-025,cluster,sentinel,cli,test-util
+  FEATURES: serde,metrics,cluster,sentinel,cli,test-util
 
 jobs:
   all:

@@ -4,8 +4,6 @@
 //! cargo run --features metrics --example metrics
 //! ./scripts/with-redis 5 cargo run --features metrics --example metrics
 //! ```
-//!
-//! This uses version 0.18 of the exporter. With 0.19, the code is the same, but needs redlatch's feature `metrics-025`.
 #![allow(clippy::print_stdout, reason = "examples print their progress")]
 
 #[path = "../shared/mod.rs"]

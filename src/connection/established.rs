@@ -176,7 +176,7 @@ impl Connection {
 
     /// Sends the `PING` of a health check on this connection. Fails if the connection is retired.
     pub(super) async fn ping(&self) -> Replies {
-        let (mut query, replies) = Query::new(SmallVec::from_elem(cmd("PING"), 1), None);
+        let (mut query, replies) = Query::new(SmallVec::from([cmd("PING")]), None);
         query.purpose = Purpose::HealthCheck;
         let mut rejected = self.send_all(VecDeque::from([OutgoingRequest::Query(query.into())]));
         if let Some((_, failure)) = rejected.pop() {

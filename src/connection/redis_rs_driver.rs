@@ -193,7 +193,7 @@ impl RedisRsDriver {
                 }
                 OutgoingRequest::Command(claim_cmd) => {
                     let encoded = self.connection.encode(claim_cmd, can_publish);
-                    (SmallVec::from_elem(encoded.to_cmd(), 1), None, encoded.key_with_turn())
+                    (SmallVec::from([encoded.to_cmd()]), None, encoded.key_with_turn())
                 }
                 OutgoingRequest::Query(query) => {
                     (query.cmds.clone(), query.server.clone(), query.key_with_turn.clone())

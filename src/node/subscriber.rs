@@ -389,9 +389,7 @@ impl SharedSubscriber {
             entry.listener_count > 0 || entry.subscription == SubscriptionState::Confirmed
         });
         // An error reply also shows that the connection works.
-        self.with_timeout(send_all(connection, SmallList::from_elem(cmd("PING"), 1)))
-            .await
-            .map(drop)
+        self.with_timeout(send_all(connection, SmallList::from([cmd("PING")]))).await.map(drop)
     }
 
     /// Marks the channel as unsubscribed and returns `true`, unless it has gained a listener. A listener that arrives

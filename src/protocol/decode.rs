@@ -1,7 +1,7 @@
 //! Decodes the replies of the Lua scripts into a [`Response`], and defines the request ID that ties a reply to its
 //! request (safety rule 11 in docs/proofs.md).
 
-use std::time::Duration;
+use std::{fmt::NumBuffer, time::Duration};
 
 use redis::{ErrorKind, RedisError, Value};
 
@@ -189,8 +189,8 @@ impl RequestId {
             Value::Array(fields) => fields.first(),
             scalar => Some(scalar),
         };
-        let mut digits = itoa::Buffer::new();
-        echo.and_then(decode_bytes) == Some(digits.format(self.0).as_bytes())
+        let mut digits = NumBuffer::new();
+        echo.and_then(decode_bytes) == Some(self.0.format_into(&mut digits).as_bytes())
     }
 }
 

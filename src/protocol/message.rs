@@ -1,6 +1,6 @@
 //! The pub/sub message that announces the release of a lock, and the check that the lock was in our database.
 
-use std::sync::OnceLock;
+use std::{fmt::NumBuffer, sync::OnceLock};
 
 use smallvec::SmallVec;
 
@@ -18,12 +18,12 @@ pub(crate) struct ReleaseMessage {
 
 impl ReleaseMessage {
     /// Encodes the message as `<release ID> <database>`, or as `<release ID>` if the database is unknown.
-    pub(super) fn payload(self) -> SmallVec<[u8; 32]> {
-        let mut digits = itoa::Buffer::new();
-        let mut payload = SmallVec::from_slice(digits.format(self.release_id).as_bytes());
+    pub(super) fn payload(self) -> SmallVec<u8, 32> {
+        let mut payload =
+            SmallVec::from(self.release_id.format_into(&mut NumBuffer::new()).as_bytes());
         if let Some(database) = self.database {
             payload.push(b' ');
-            payload.extend_from_slice(digits.format(database).as_bytes());
+            payload.extend(database.format_into(&mut NumBuffer::new()).as_bytes());
         }
         payload
     }

@@ -3,6 +3,8 @@
 //! The parser handles RESP2 and the RESP3 types that our commands can return. [`Arguments`] lets the same code write a
 //! command directly into an output buffer or into a redis-rs `Cmd`.
 
+use std::fmt::NumBuffer;
+
 use redis::{Cmd, PushKind, RedisError, Value, VerbatimFormat, parse_redis_value};
 
 const CRLF: &[u8] = b"\r\n";
@@ -129,7 +131,7 @@ pub(super) trait Arguments {
     }
 
     fn number(&mut self, number: u64) -> &mut Self {
-        self.text(itoa::Buffer::new().format(number))
+        self.text(number.format_into(&mut NumBuffer::new()))
     }
 }
 

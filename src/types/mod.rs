@@ -17,7 +17,7 @@ pub(crate) mod value_form;
 use smallvec::SmallVec;
 
 /// A list that usually has one element, which it stores without allocating.
-pub(crate) type SmallList<T> = SmallVec<[T; 1]>;
+pub(crate) type SmallList<T> = SmallVec<T, 1>;
 
 /// A short-lived list with an element per node. It does not allocate for up to five nodes, which covers most setups.
-pub(crate) type PerNode<T> = SmallVec<[T; 5]>;
+pub(crate) type PerNode<T> = SmallVec<T, 5>;

@@ -95,7 +95,7 @@ async fn ticket_is_readable_as_one_with_four_fields() {
     assert_eq!(json["attempt"].as_str().map(str::len), Some(16));
 
     type Fields<'a> = (&'a str, &'a str, u64, (u64, u32), Option<&'a str>);
-    let written = postcard::to_allocvec(&ticket).unwrap();
+    let written = postcard::to_vec(&ticket).unwrap();
     let (fields, rest) = postcard::take_from_bytes::<Fields<'_>>(&written).unwrap();
     assert_eq!(fields, ("k", "worker-7", token, (50, 0), json["attempt"].as_str()));
     assert!(rest.is_empty());

@@ -127,7 +127,7 @@ impl Peer {
                 let ticket = self.guards.remove(&id).expect("a guard").into_ticket();
                 let wire = match text("as").as_str() {
                     "parts" => parts(&ticket),
-                    "postcard" => hex(&postcard::to_allocvec(&ticket).expect("it serialises")),
+                    "postcard" => hex(&postcard::to_vec(&ticket).expect("it serialises")),
                     _ => serde_json::to_string(&ticket).expect("it serialises"),
                 };
                 Ok(wire.replace(' ', "\\u0020"))

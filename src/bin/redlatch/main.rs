@@ -129,7 +129,6 @@ fn features() -> String {
         ("tls-rustls", cfg!(feature = "tls-rustls")),
         ("tls-native-tls", cfg!(feature = "tls-native-tls")),
         ("metrics", cfg!(feature = "metrics")),
-        ("metrics-025", cfg!(feature = "metrics-025")),
     ];
     let built_in = features.iter().filter_map(|(name, enabled)| enabled.then_some(*name));
     built_in.collect::<Vec<_>>().join(", ")

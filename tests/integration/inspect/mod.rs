@@ -5,10 +5,10 @@ mod list;
 mod log_output;
 #[cfg(feature = "metrics")]
 mod metrics;
-#[cfg(feature = "metrics-025")]
-mod metrics_025;
 mod panics;
 mod preflight;
+#[cfg(feature = "metrics")]
+mod prometheus;
 mod span_panics;
 mod status;
 mod tracing;

@@ -40,27 +40,25 @@ impl<S: Subscriber> Layer<S> for PanicOnEvent {
 }
 
 /// Installs a global recorder that panics at every metric.
-#[cfg(any(feature = "metrics", feature = "metrics-025"))]
-macro_rules! install_panicking_recorder {
-    ($facade:ident) => {{
-        use $facade::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
-        struct Panicking;
-        impl $facade::Recorder for Panicking {
-            fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-            fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-            fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-            fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-                fail()
-            }
-            fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-                fail()
-            }
-            fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-                fail()
-            }
+#[cfg(feature = "metrics")]
+fn install_panicking_recorder() {
+    use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
+    struct Panicking;
+    impl metrics::Recorder for Panicking {
+        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
+            fail()
         }
-        assert!($facade::set_global_recorder(Panicking).is_ok());
-    }};
+        fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+            fail()
+        }
+        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+            fail()
+        }
+    }
+    assert!(metrics::set_global_recorder(Panicking).is_ok());
 }
 
 #[test]
@@ -69,9 +67,7 @@ fn locks_survive_panic_in_every_event_and_metric() {
         let log = PanicOnEvent::default();
         tracing::subscriber::set_global_default(registry().with(log.clone())).unwrap();
         #[cfg(feature = "metrics")]
-        install_panicking_recorder!(metrics);
-        #[cfg(feature = "metrics-025")]
-        install_panicking_recorder!(metrics_025);
+        install_panicking_recorder();
         tokio::runtime::Runtime::new().unwrap().block_on(keep_lock_through_faults(&log));
         // Each event has the file of its caller, not that of the macro.
         assert!(log.has(Level::DEBUG, "engine/renewal/mod.rs"));

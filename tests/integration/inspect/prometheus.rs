@@ -1,4 +1,4 @@
-//! Metrics through version 0.25 of the facade, as the Prometheus exporter for that version shows them.
+//! Metrics as the Prometheus exporter shows them.
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use redlatch::LockManager;
@@ -9,7 +9,7 @@ use crate::support::Server;
 fn exporter_receives_each_kind_of_metric_with_its_description() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let server = Server::start();
-    metrics_025::with_local_recorder(&recorder, || {
+    metrics::with_local_recorder(&recorder, || {
         redlatch::describe_metrics();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
