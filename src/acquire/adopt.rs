@@ -241,6 +241,8 @@ async fn adopt(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{FencingToken, LockManager};
 
@@ -299,7 +301,7 @@ mod tests {
         for other in [token - 1, token + 1] {
             let other = LockTicket { fencing_token: FencingToken::new(other), ..ticket.clone() };
             let error = manager.adopt(other).await.unwrap_err();
-            assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+            assert_matches!(error, Error::NotHeld { .. });
         }
         manager.adopt(ticket).await.unwrap().release().await.unwrap();
     }

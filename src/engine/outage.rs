@@ -91,7 +91,7 @@ pub(crate) fn is_permanent(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
+    use std::{assert_matches, io};
 
     use super::*;
     use crate::{error::NodeError, types::validity::majority_size};
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn majority_of_replies_is_available() {
-        assert!(matches!(health(3, 2, &errors(1, 0)), QuorumHealth::Available));
-        assert!(matches!(health(1, 1, &[]), QuorumHealth::Available));
+        assert_matches!(health(3, 2, &errors(1, 0)), QuorumHealth::Available);
+        assert_matches!(health(1, 1, &[]), QuorumHealth::Available);
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn permanent_errors_that_prevent_majority_are_not_outage() {
-        assert!(matches!(health(3, 0, &errors(1, 2)), QuorumHealth::PermanentFailure));
+        assert_matches!(health(3, 0, &errors(1, 2)), QuorumHealth::PermanentFailure);
         assert!(health(3, 0, &errors(2, 1)).is_outage());
     }
 
@@ -171,7 +171,7 @@ mod tests {
         assert!(!unavailable(1, 1, 1).is_known());
         let (key, ttl) = ("k".to_owned(), Duration::from_secs(1));
         let expired = Error::ValidityExpired { key, ttl, elapsed: ttl };
-        assert!(matches!(QuorumHealth::from(&expired), QuorumHealth::Available));
+        assert_matches!(QuorumHealth::from(&expired), QuorumHealth::Available);
         assert!(!QuorumHealth::from(&Error::Closed).is_known());
     }
 }

@@ -41,8 +41,8 @@ const MAX_MARK_WAIT: Duration = Duration::from_secs(30);
 ///     let request = manager.lock("invoices:2026-11");
 ///     request.run_once(Duration::from_secs(86_400), async |_| Ok::<_, String>("sent")).await
 /// };
-/// assert!(matches!(run().await?, Once::Ran("sent")));
-/// assert!(matches!(run().await?, Once::Done { .. }));
+/// std::assert_matches!(run().await?, Once::Ran("sent"));
+/// std::assert_matches!(run().await?, Once::Done { .. });
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -350,6 +350,8 @@ fn outcome_from_error<T, E>(error: Error) -> Result<Once<T, E>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -371,7 +373,7 @@ mod tests {
             is_done: false,
             yielded_to: None,
         };
-        assert!(matches!(after_waiting(held), Ok(Once::Running { .. })));
+        assert_matches!(after_waiting(held), Ok(Once::Running { .. }));
         let nodes = Vec::new();
         let outage = Error::Unavailable { key: key(), needed: 2, reached: 1, nodes, unheard: 0 };
         assert!(after_waiting(outage).unwrap_err().is_timeout());

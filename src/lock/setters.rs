@@ -91,7 +91,7 @@ macro_rules! setters {
         /// let delay = Duration::from_millis(10);
         /// let twice_more = Retry::jittered(delay, delay).max_retries(2);
         /// let error = manager.lock("report").retry(twice_more).acquire().await.unwrap_err();
-        /// assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }));
+        /// std::assert_matches!(error, Error::RetriesExhausted { attempts: 3, .. });
         /// # Ok(()) }
         /// ```
         pub fn retry(mut self, retry: $crate::Retry) -> Self {

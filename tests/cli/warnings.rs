@@ -1,5 +1,7 @@
 //! Warnings about settings, and the library's events about nodes.
 
+use std::assert_matches;
+
 use serde_json::Value;
 
 use crate::process::{Finished, Running, redlatch, run, run_on};
@@ -107,8 +109,6 @@ async fn verbose_run_reports_sentinel_failover_with_addresses() {
 async fn verbose_run_prints_no_debug_events_of_library() {
     let ended = run_on(&[Server::start()], &["-v", "run", "k", "true"]).await;
     let lines: Vec<_> = ended.assert_code(0).err.lines().collect();
-    assert!(
-        matches!(lines[..], [first, "redlatch: released k"] if first.starts_with("redlatch: acquired k")),
-        "{lines:?}"
-    );
+    assert_matches!(lines[..], [first, "redlatch: released k"] if first.starts_with("redlatch: acquired k"),
+        "{lines:?}");
 }

@@ -1,7 +1,7 @@
 //! Locks on a Redis Cluster.
 
-use std::collections::BTreeSet;
 use std::slice::from_ref;
+use std::{assert_matches, collections::BTreeSet};
 
 use proptest::test_runner::{Config, TestRunner};
 use redlatch::{Error, LockManager, Node, OwnerToken};
@@ -31,7 +31,7 @@ async fn lock_lifecycle_works_across_slots() {
         with_timeout(guard.extend(secs(600))).await.unwrap();
         assert!(cluster.master_for(&key).pttl(&key).unwrap() > secs(60), "{key}");
         let error = with_timeout(manager.lock(&key).try_acquire()).await.unwrap_err();
-        assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+        assert_matches!(error, Error::AlreadyHeld { .. });
         with_timeout(guard.release()).await.unwrap();
         let next = with_timeout(manager.lock(&key).acquire()).await.unwrap();
         drop(next);
@@ -263,7 +263,7 @@ async fn unresponsive_master_affects_only_its_own_slots() {
         for _ in 0..2 {
             let error =
                 with_timeout(manager.lock(affected).ttl(secs(3)).acquire()).await.unwrap_err();
-            assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+            assert_matches!(error, Error::Unavailable { .. });
             // redis-rs may resend an acquire after its release. The short TTL then frees the key.
             eventually("the other servers are reachable again", async || {
                 with_timeout(manager.lock(healthy).ttl(secs(3)).try_acquire()).await.is_ok()

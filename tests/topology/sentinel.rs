@@ -1,5 +1,7 @@
 //! Locks on a master that is monitored by Sentinel, including failovers.
 
+use std::assert_matches;
+
 use redlatch::{
     Credentials, Error, LockGuard, LockManager, LossReason, Node, Retry, deadpool_redis::sentinel,
 };
@@ -121,7 +123,7 @@ async fn sentinel_without_monitored_masters_is_retried() {
     let manager = manager.build().unwrap();
     let three_attempts = Retry::jittered(millis(1), millis(1)).max_retries(2);
     let error = with_timeout(manager.lock("k").retry(three_attempts).acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
+    assert_matches!(error, Error::RetriesExhausted { attempts: 3, .. });
     let port = master.port().to_string();
     sentinel.command(&["SENTINEL", "MONITOR", MASTER_NAME, "127.0.0.1", &port, "1"]);
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
@@ -189,7 +191,7 @@ async fn acquire_without_master_returns_unavailable() {
     with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
     fixture.servers.iter().for_each(Server::kill);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     assert_eq!(error.node_errors()[0].node(), fixture.name());
 }
 

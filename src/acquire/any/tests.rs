@@ -1,6 +1,6 @@
 //! Tests of candidate selection, scans and the merging of failures.
 
-use std::{collections::BTreeSet, io, slice::from_ref};
+use std::{assert_matches, collections::BTreeSet, io, slice::from_ref};
 
 use super::{
     scan::{SlotStatus, fetch_expiries, scan},
@@ -86,7 +86,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
         let keys = keys(engine, &["k"]);
         let is_free = count - held_at.len() > count / 2;
         let (statuses, health, _) = scan(engine, &keys, &params(Fanout::AllWithHealth)).await;
-        assert!(matches!(health, QuorumHealth::Available));
+        assert_matches!(health, QuorumHealth::Available);
         match &statuses[..] {
             [SlotStatus::Free] => assert!(is_free, "{count} {held_at:?}"),
             [SlotStatus::Held(_, node)] => {
@@ -106,7 +106,7 @@ async fn scan_reports_held_if_no_majority_is_free() {
         // With `ProbeFirst`, the first node alone determines the status.
         let first = engine.quorum.probe_order(&keys[0])[0];
         let (statuses, health, _) = scan(engine, &keys, &params(Fanout::ProbeFirst)).await;
-        assert!(matches!(health, QuorumHealth::Unknown));
+        assert_matches!(health, QuorumHealth::Unknown);
         match &statuses[..] {
             [SlotStatus::Free] => assert!(!held_at.contains(&first)),
             [SlotStatus::Held(_, node)] => assert!(held_at.contains(&first) && *node == first),
@@ -212,7 +212,7 @@ fn merged_health_is_available_if_any_lock_reached_majority() {
     for healths in
         [vec![QuorumHealth::Available, outage(1)], vec![outage(1), QuorumHealth::Available]]
     {
-        assert!(matches!(merge_healths(healths).health, QuorumHealth::Available));
+        assert_matches!(merge_healths(healths).health, QuorumHealth::Available);
     }
     // The first outage is reported.
     let QuorumHealth::Outage(reported) =
@@ -221,5 +221,5 @@ fn merged_health_is_available_if_any_lock_reached_majority() {
         panic!()
     };
     assert_eq!(reported.needed, 1);
-    assert!(matches!(merge_healths(vec![QuorumHealth::Unknown]).health, QuorumHealth::Unknown));
+    assert_matches!(merge_healths(vec![QuorumHealth::Unknown]).health, QuorumHealth::Unknown);
 }

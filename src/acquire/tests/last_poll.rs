@@ -1,5 +1,7 @@
 //! The last poll before the wait deadline, of a waiter that receives no notices.
 
+use std::assert_matches;
+
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -67,6 +69,6 @@ async fn last_poll_uses_no_retry_and_does_not_change_deadline() {
     let fixture = Fixture::new(1);
     let _held = fixture.other_manager(&[0]).lock("k").await.unwrap();
     let error = polling_waiter(&fixture, &["k".to_owned()], SECOND).run().await.unwrap_err();
-    assert!(matches!(error, Error::WaitTimeout { attempts: 1, waited: SECOND, .. }), "{error:?}");
+    assert_matches!(error, Error::WaitTimeout { attempts: 1, waited: SECOND, .. });
     assert!(error.is_contended());
 }

@@ -1,5 +1,7 @@
 //! A request in the local queue: when it makes an attempt, and what ends its sleep.
 
+use std::assert_matches;
+
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -52,8 +54,8 @@ async fn queued_owner_tries_to_join_at_once_and_periodically() {
         drop(other_guard);
         request().try_acquire().await.unwrap()
     });
-    assert!(matches!(joined, Ok(Ok(_))));
-    assert!(matches!(timeout(SECOND, request().acquire_or_extend()).await, Ok(Ok(_))));
+    assert_matches!(joined, Ok(Ok(_)));
+    assert_matches!(timeout(SECOND, request().acquire_or_extend()).await, Ok(Ok(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,7 +78,7 @@ async fn owner_delay_ends_at_head_of_queue_if_node_is_back_or_lock_is_joinable()
                 drop(head);
                 if is_down { None } else { Some(request().try_acquire().await.unwrap()) }
             });
-        assert!(matches!(joined, Ok(Ok(_))), "{joined:?}");
+        assert_matches!(joined, Ok(Ok(_)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of which nodes get a claim's release, and of the result that their replies produce.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{Error, claim::wait::Condition};
 
@@ -407,7 +409,7 @@ async fn two_of_five_replies_do_not_decide_release() {
         record_release(&claim, round, node, None);
     }
     let error = claim.read(ClaimState::release_summary).into_error("k");
-    assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 3, reached: 2, .. });
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! How replies change a connection's state, and when a retired connection stays open.
 
-use std::io;
+use std::{assert_matches, io};
 
 use redis::{ErrorKind, RedisError, parse_redis_value};
 
@@ -211,7 +211,7 @@ async fn push_message_is_not_treated_as_reply() {
     let (connection, mut server) = connection(1 << 10);
     let call = get(&connection, &[1]);
     server.write_all(b">2\r\n$4\r\nnews\r\n:1\r\n*3\r\n$1\r\na\r\n_\r\n_\r\n").await.unwrap();
-    assert!(matches!(call.await.unwrap()[0], Ok(Value::Array(_))));
+    assert_matches!(call.await.unwrap()[0], Ok(Value::Array(_)));
 }
 
 #[cfg(feature = "metrics")]

@@ -1,5 +1,7 @@
 //! Replies that do not belong to the request at their position.
 
+use std::assert_matches;
+
 use super::{redis_rs_driver::redis_rs_connection, *};
 
 const EXTEND: Command =
@@ -23,7 +25,7 @@ async fn assert_closes(connection: &Connection, mut server: DuplexStream, case: 
     server.write_all(format!("{}+OK\r\n", case.1).as_bytes()).await.unwrap();
     sleep(TICK).await;
     assert!(connection.is_broken(), "{case:?}");
-    assert!(matches!(connection.retirement().unwrap().cause, Failure::MismatchedReply));
+    assert_matches!(connection.retirement().unwrap().cause, Failure::MismatchedReply);
     for claim in claims {
         assert!(!claim.read(|state| state.has_votes()));
         claim.withdraw();

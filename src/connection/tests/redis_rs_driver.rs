@@ -1,6 +1,6 @@
 //! The redis-rs driver: which requests it starts, and what happens to them when the connection ends.
 
-use std::sync::Weak;
+use std::{assert_matches, sync::Weak};
 
 use futures_util::future::{AbortHandle, abortable};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, aio::MultiplexedConnection};
@@ -47,7 +47,7 @@ async fn timed_out_calls_do_not_count_towards_in_flight_limit() {
     let [first, ..] = [0, 1, 2].map(|key| get(&connection, &[key]));
     assert_receives(&mut server, 0..2).await;
     assert_receives_nothing(&mut server).await;
-    assert!(matches!(first.await, Err(Failure::TimedOut(_))));
+    assert_matches!(first.await, Err(Failure::TimedOut(_)));
     let _next = get(&connection, &[3]);
     timeout(TICK, assert_receives(&mut server, 2..4)).await.unwrap();
     assert!(!lock(&connection.pipeline).has_unwritten());
@@ -80,7 +80,7 @@ async fn dropped_driver_fails_pending_requests() {
     let (connection, _server, abort_handle) = redis_rs_connection().await;
     let call = get(&connection, &[1]);
     abort_handle.abort();
-    assert!(matches!(timeout(TICK, call).await, Ok(Err(Failure::Disconnected(_)))));
+    assert_matches!(timeout(TICK, call).await, Ok(Err(Failure::Disconnected(_))));
 }
 
 /// Returns a retired cluster connection on which redis-rs has just timed out `request`, and the server's end of it.
@@ -145,7 +145,7 @@ fn cluster_query_fails_only_if_no_server_replies() {
     let io_error = || Err(std::io::Error::other("no route").into());
     let replies =
         crate::transport::redis_rs::merge_replies(vec![io_error(), Ok(Value::Nil)]).unwrap();
-    assert!(matches!(replies[..], [Err(_), Ok(Value::Nil)]));
+    assert_matches!(replies[..], [Err(_), Ok(Value::Nil)]);
     assert!(crate::transport::redis_rs::merge_replies(vec![io_error(), io_error()]).is_err());
 }
 

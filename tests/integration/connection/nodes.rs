@@ -1,5 +1,7 @@
 //! Creating nodes from URLs, pools and memory, their names, and how they connect.
 
+use std::assert_matches;
+
 use redlatch::deadpool_redis::redis::cmd;
 use redlatch::deadpool_redis::{Config, Connection, Hook, HookError, Pool, PoolConfig, Runtime};
 use redlatch::{Error, LockManager, LockManagerBuilder, Node};
@@ -398,7 +400,7 @@ fn assert_resp3(fixture: &Fixture) {
 
 /// Asserts that the error names a majority of the fixture's servers, and no others.
 fn assert_names_servers(fixture: &Fixture, error: &Error) {
-    assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { reached: 0, .. });
     assert!(error.node_errors().len() > fixture.servers().len() / 2);
     for node in error.node_errors() {
         assert!(fixture.servers().iter().any(|server| server.name() == node.node()), "{node:?}");

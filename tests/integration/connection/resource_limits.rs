@@ -4,12 +4,12 @@
 //! 30 s. With a shorter TTL, twenty pass in seconds, and a longer outage would show nothing new. The reconnect delay
 //! reaches its maximum of one second within the first two seconds.
 
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::spawn;
 use std::time::{Duration, Instant};
+use std::{assert_matches, os::unix::net::UnixListener};
 
 use futures_util::future::{join_all, try_join_all};
 use redlatch::{Error, LockManager, Retry};
@@ -145,7 +145,7 @@ async fn handshake_timeout_is_outage_until_node_recovers() {
     let started = Instant::now();
     for _ in 0..10 {
         let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-        assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
+        assert_matches!(error, Error::Unavailable { reached: 0, .. });
     }
     while started.elapsed() < OUTAGE {
         with_timeout(join_all((0..CALLERS).map(|index| call(&manager, index)))).await;

@@ -1,11 +1,11 @@
 //! Campaigning, `lead` and observing within one process.
 
-use std::ops::ControlFlow;
 use std::sync::{
     Arc,
     atomic::{AtomicU32, Ordering},
 };
 use std::time::Duration;
+use std::{assert_matches, ops::ControlFlow};
 
 use redlatch::{Election, Error, FencingToken, Leader, LeaderWatch, LockGuard, LockManager, Retry};
 use tokio::sync::mpsc;
@@ -183,7 +183,7 @@ async fn began(
 
 async fn ended(events: &mut mpsc::UnboundedReceiver<TermEvent>) {
     let events = with_timeout(events.recv()).await;
-    assert!(matches!(events, Some(TermEvent::Ended)), "{events:?}");
+    assert_matches!(events, Some(TermEvent::Ended));
 }
 
 async fn lead_drops_work_on_loss_and_campaigns_again(fixture: Fixture) {
@@ -210,7 +210,7 @@ async fn lead_returns_closed_when_manager_closes(fixture: Fixture) {
     began(&mut events).await;
     assert_eq!(manager.close().await, 0);
     ended(&mut events).await;
-    assert!(matches!(with_timeout(task).await.unwrap(), Err(Error::Closed)));
+    assert_matches!(with_timeout(task).await.unwrap(), Err(Error::Closed));
 }
 
 async fn lead_continues_after_retries_are_exhausted(fixture: Fixture) {
@@ -325,7 +325,7 @@ async fn observer_returns_closed_when_manager_closes(fixture: Fixture) {
     let watching = tokio::spawn(async move { watch.changed().await });
     eventually("the nodes reply", async || manager.inspect("e").await.is_ok()).await;
     manager.close().await;
-    assert!(matches!(with_timeout(watching).await.unwrap(), Err(Error::Closed)));
+    assert_matches!(with_timeout(watching).await.unwrap(), Err(Error::Closed));
 }
 
 async fn election_is_fenced_on_unfenced_manager(fixture: Fixture) {

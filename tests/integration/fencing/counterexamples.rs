@@ -4,7 +4,7 @@
 //! Ann and Ben are two clients. Ann reaches two servers through proxies, so that a test can intervene between her
 //! acquire and her raise. The third server is unreachable for her. All other clients connect directly.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlatch::{
     ClockDrift, Error, FencingToken, LockGuard, LockManager, LockTicket, OwnerToken, Result,
@@ -237,7 +237,7 @@ async fn adopt_does_not_revive_expired_lock(fixture: Fixture) {
     }
     eventually("the keys expire", async || fixture.lock_keys().is_empty()).await;
     let error = with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     assert!(fixture.lock_keys().is_empty());
 }
 

@@ -1,10 +1,10 @@
 //! The lines that the stock `tracing_subscriber::fmt` prints during the life of a lock.
 
-use std::future::pending;
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::{assert_matches, future::pending};
 
 use redlatch::{LockManager, Once};
 use tokio::time::{sleep, timeout};
@@ -82,7 +82,7 @@ async fn adoption_is_logged_in_memory() {
     let guard = manager.adopt(ticket).await.unwrap();
 
     let line = format!(r#"lock adopted key="k" fencing_token={}"#, guard.fencing_token());
-    assert!(matches!(&output.lines()[..], [only] if only.ends_with(&line)), "{:?}", output.lines());
+    assert_matches!(&output.lines()[..], [only] if only.ends_with(&line), "{:?}", output.lines());
 }
 
 #[cfg(feature = "test-util")]
@@ -126,7 +126,7 @@ async fn every_kind_of_request_logs_acquire_and_runs_work_in_hold_span_in_memory
         work();
         Ok::<_, ()>(())
     });
-    assert!(matches!(once.await.unwrap(), Once::Ran(())));
+    assert_matches!(once.await.unwrap(), Once::Ran(()));
     let election = manager.election("leader");
     let lead = election.lead(async |_| {
         work();

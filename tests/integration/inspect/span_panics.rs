@@ -1,10 +1,10 @@
 //! A subscriber that panics in a span callback has no effect on locks.
 
-use std::future::pending;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::{assert_matches, future::pending};
 
 use futures_util::FutureExt;
 use redlatch::{LockManager, LossReason, Once};
@@ -133,7 +133,7 @@ async fn use_locks() {
         let failing = request().run(async |_| resume_unwind(Box::new(WorkFailed)));
         assert!(AssertUnwindSafe(failing).catch_unwind().await.unwrap_err().is::<WorkFailed>());
         let once = request().run_once(secs(1), async |_| Ok::<_, ()>(())).await;
-        assert!(matches!(once, Ok(Once::Ran(()))), "{once:?}");
+        assert_matches!(once, Ok(Once::Ran(())));
     })
     .await;
 

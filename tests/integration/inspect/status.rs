@@ -1,5 +1,7 @@
 //! The read-only queries: `inspect` for the state of a lock, and `ping` for the health of the nodes.
 
+use std::assert_matches;
+
 use redlatch::{Error, LockManager, LockStatus, Node, OwnerToken};
 
 use crate::support::{
@@ -128,7 +130,7 @@ async fn inspect_applies_key_prefix(fixture: Fixture) {
 async fn inspect_rejects_empty_or_overlong_key(fixture: Fixture) {
     for key in [String::new(), "x".repeat(513)] {
         let error = fixture.manager().inspect(key).await.unwrap_err();
-        assert!(matches!(error, Error::Config { .. }), "{error:?}");
+        assert_matches!(error, Error::Config { .. });
     }
 }
 
@@ -360,7 +362,7 @@ async fn inspect_returns_unavailable_when_majority_is_down() {
     let fixture = Fixture::with_servers(3);
     fixture.servers()[..2].iter().for_each(Server::kill);
     let error = with_timeout(fixture.manager().inspect("k")).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 2, reached: 1, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 2, reached: 1, .. });
     assert_eq!(error.node_errors().len(), 2);
 }
 

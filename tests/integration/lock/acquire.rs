@@ -1,7 +1,7 @@
 //! Acquiring a lock: mutual exclusion, waiting, retries and the resulting errors.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::{assert_matches, sync::Arc};
 
 use futures_util::future::{join, poll_immediate};
 use redlatch::{Error, LockManager, OwnerToken, Retry};
@@ -73,7 +73,7 @@ async fn try_acquire_fails_while_same_manager_holds_lock(fixture: Fixture) {
     let manager = fixture.manager();
     let _guard = manager.lock("k").await.unwrap();
     let error = manager.clone().lock("k").try_acquire().await.unwrap_err();
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
 }
 
 async fn different_keys_do_not_exclude_each_other(fixture: Fixture) {
@@ -156,7 +156,7 @@ async fn acquire_fails_after_wait_timeout(fixture: Fixture) {
     };
     assert_eq!(key, "k");
     assert!(*attempts >= 1 && *waited >= secs(1), "{error:?}");
-    assert!(matches!(**source, Error::AlreadyHeld { .. }), "{source:?}");
+    assert_matches!(**source, Error::AlreadyHeld { .. });
     assert!(error.is_timeout() && error.is_contended() && !error.is_unavailable());
 }
 
@@ -165,7 +165,7 @@ async fn zero_wait_timeout_makes_one_attempt(fixture: Fixture) {
     let request = || manager.lock("k").wait_timeout(millis(0));
     let _guard = request().acquire().await.expect("the first attempt succeeds on a free key");
     let error = with_timeout(request().acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::WaitTimeout { attempts: 1, .. }), "{error:?}");
+    assert_matches!(error, Error::WaitTimeout { attempts: 1, .. });
 }
 
 async fn retries_exhausted_has_last_error_as_source(fixture: Fixture) {
@@ -177,7 +177,7 @@ async fn retries_exhausted_has_last_error_as_source(fixture: Fixture) {
         panic!("{error:?}");
     };
     assert_eq!((key.as_str(), *attempts), ("k", 4));
-    assert!(matches!(**source, Error::AlreadyHeld { .. }), "{source:?}");
+    assert_matches!(**source, Error::AlreadyHeld { .. });
     assert!(error.is_contended() && !error.is_timeout() && !error.is_unavailable());
 }
 
@@ -185,7 +185,7 @@ async fn retry_never_makes_one_attempt(fixture: Fixture) {
     let _guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let request = fixture.manager().lock("k").retry(Retry::never());
     let error = with_timeout(request.acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::RetriesExhausted { attempts: 1, .. }), "{error:?}");
+    assert_matches!(error, Error::RetriesExhausted { attempts: 1, .. });
 }
 
 async fn retry_from_fn_is_called_for_each_delay(fixture: Fixture) {

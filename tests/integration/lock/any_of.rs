@@ -1,8 +1,8 @@
 //! `lock_any` and `semaphore`: acquiring whichever of several keys is free.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{assert_matches, collections::BTreeSet};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use redlatch::{Error, LockGuard, LockManager, Node, Retry};
@@ -210,7 +210,7 @@ async fn lock_any_retries_exhausted_names_key_that_expires_first(fixture: Fixtur
     let retry = Retry::jittered(millis(1), millis(1)).max_retries(2);
     let error = with_timeout(fixture.manager().lock_any(["a", "b"]).retry(retry).acquire()).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
+    assert_matches!(error, Error::RetriesExhausted { attempts: 3, .. });
     assert_eq!(error.key(), Some("b"));
 }
 
@@ -263,10 +263,10 @@ async fn closed_manager_grants_no_permits(fixture: Fixture) {
     match with_timeout(acquire).await.unwrap() {
         // The waiter acquired a permit just before the manager closed.
         Ok(guard) => assert!(!guard.is_valid()),
-        Err(error) => assert!(matches!(error, Error::Closed), "{error:?}"),
+        Err(error) => assert_matches!(error, Error::Closed),
     }
     let late = manager.semaphore("s", 2).try_acquire().await;
-    assert!(matches!(late, Err(Error::Closed)));
+    assert_matches!(late, Err(Error::Closed));
 }
 
 async fn invalid_semaphore_or_lock_any_request_is_config_error(fixture: Fixture) {

@@ -1,6 +1,6 @@
 //! How long `complete` and `run_once` wait for their done mark during an outage.
 
-use std::{thread, time::Duration};
+use std::{assert_matches, thread, time::Duration};
 
 use redlatch::{Faults, LockManager, LockManagerBuilder, Node, Once};
 use tokio::{
@@ -72,7 +72,7 @@ fn blocking_run_once_returns_only_after_outage_that_lock_survives() {
             });
         };
         assert_eq!(run(&fail).unwrap(), Once::Ran(()));
-        assert!(matches!(run(&|| ()), Ok(Once::Done { .. })));
+        assert_matches!(run(&|| ()), Ok(Once::Done { .. }));
     });
 }
 

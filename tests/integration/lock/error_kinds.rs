@@ -1,8 +1,8 @@
 //! How a failed acquire is classified: `AlreadyHeld`, `Unavailable` or `ValidityExpired`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{assert_matches, sync::Arc};
 
 use redlatch::{ClockDrift, Error, LockManager, LockManagerBuilder, Retry};
 
@@ -66,7 +66,7 @@ async fn minority_held_with_paused_node_is_unavailable() {
 async fn one_held_two_dead_of_three_is_unavailable() {
     let fixture = fixture_with_states(&[Dead, Dead, Held]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 2, reached: 0..=1, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 2, reached: 0..=1, .. });
     assert_eq!(error.node_errors().len(), 2);
 }
 
@@ -80,7 +80,7 @@ async fn three_held_two_dead_of_five_is_already_held() {
 async fn two_held_two_dead_of_five_is_unavailable() {
     let fixture = fixture_with_states(&[Held, Dead, Free, Held, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 3, reached: 2..=3, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 3, reached: 2..=3, .. });
     assert_eq!(error.node_errors().len(), 2);
 }
 
@@ -88,7 +88,7 @@ async fn two_held_two_dead_of_five_is_unavailable() {
 async fn two_held_three_dead_of_five_is_unavailable() {
     let fixture = fixture_with_states(&[Dead, Held, Held, Dead, Dead]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 3, reached: 0..=2, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 3, reached: 0..=2, .. });
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn two_of_four_nodes_are_not_quorum() {
     assert_held(&with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err());
     let fixture = fixture_with_states(&[Dead, Dead, Free, Free]);
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 3, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 3, .. });
     let fixture = fixture_with_states(&[Dead, Free, Free, Free]);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
@@ -161,7 +161,7 @@ async fn late_grant_leaves_no_keys(fixture: Fixture) {
     let drift = ClockDrift::new(0.0, millis(599_900));
     let manager = builder.ttl(secs(600)).clock_drift(drift).build().unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
+    assert_matches!(error, Error::ValidityExpired { .. });
     fixture.wait_until_empty("k").await;
 }
 
@@ -171,7 +171,7 @@ async fn acquire_gives_up_after_three_consecutive_late_rounds(fixture: Fixture) 
     let (retries, retry) = counting_retry();
     let request = manager.lock("k").ttl(millis(40)).retry(retry);
     let error = with_timeout(request.acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
+    assert_matches!(error, Error::ValidityExpired { .. });
     assert_eq!(retries.load(Ordering::SeqCst), 2, "three rounds need two retry delays");
 }
 
@@ -183,7 +183,7 @@ async fn retries_exhausted_by_late_rounds_has_validity_expired_source(fixture: F
     let Error::RetriesExhausted { attempts: 2, source, .. } = &error else {
         panic!("{error:?}");
     };
-    assert!(matches!(**source, Error::ValidityExpired { .. }), "{source:?}");
+    assert_matches!(**source, Error::ValidityExpired { .. });
     assert!(!error.is_contended() && !error.is_unavailable());
 }
 
@@ -229,7 +229,7 @@ async fn error_changes_from_already_held_to_unavailable_when_server_dies() {
     assert_held(&fixture.manager().lock("k").try_acquire().await.unwrap_err());
     fixture.servers()[0].kill();
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     fixture.servers().iter().for_each(Server::restart);
     drop(with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap());
 }
@@ -273,7 +273,7 @@ fn states_at(n: usize, first: usize, some: &[State], rest: State) -> Vec<State> 
 }
 
 fn assert_held(error: &Error) {
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
     assert!(error.is_contended() && !error.is_unavailable() && error.node_errors().is_empty());
 }
 

@@ -1,5 +1,7 @@
 //! Ending a lock with `release` or `forget`.
 
+use std::assert_matches;
+
 use futures_util::future::join3;
 use redlatch::{Error, LockManager, LockRequest, Result};
 use tokio::task::JoinHandle;
@@ -52,18 +54,18 @@ async fn release_of_expired_lock_in_outage_returns_not_held(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::pause);
     advance_clock(secs(60)).await;
     for result in [plain.release().await, job.complete(secs(60)).await, set.release().await] {
-        assert!(matches!(result, Err(Error::NotHeld { .. })), "{result:?}");
+        assert_matches!(result, Err(Error::NotHeld { .. }));
     }
     // This lock expires only after its release has begun.
     let (result, ()) = tokio::join!(biased; valid.release(), advance_clock(secs(600)));
-    assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+    assert_matches!(result, Err(Error::Unavailable { .. }));
 }
 
 async fn release_of_deleted_key_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.delete("k", guard.owner_token()).await;
     let error = guard.release().await.unwrap_err();
-    assert!(matches!(&error, Error::NotHeld { key, .. } if key == "k"), "{error:?}");
+    assert_matches!(&error, Error::NotHeld { key, .. } if key == "k");
     assert!(error.is_not_held());
 }
 
@@ -71,7 +73,7 @@ async fn release_keeps_lock_of_other_owner(fixture: Fixture) {
     let guard = fixture.manager().lock("k").await.unwrap();
     fixture.steal("k", guard.owner_token()).await;
     let error = guard.release().await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
@@ -114,7 +116,7 @@ async fn release_of_expired_lock_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(millis(300)).await.unwrap();
     eventually("the key expires", async || fixture.lock_keys().is_empty()).await;
     let error = guard.release().await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
 }
 
 async fn release_returns_unavailable_after_release_timeout(fixture: Fixture) {
@@ -182,7 +184,7 @@ async fn release_after_server_restart_returns_not_held(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     fixture.servers().iter().for_each(Server::restart);
     let error = with_timeout(guard.release()).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
 }
 
 #[tokio::test]
@@ -202,7 +204,7 @@ async fn release_returns_not_held_when_majority_lost_key() {
     eventually("every server has the key", async || fixture.lock_keys().len() == 3).await;
     fixture.servers()[..2].iter().for_each(|server| server.del("k"));
     let error = guard.release().await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     fixture.wait_until_empty("k").await;
 }
 

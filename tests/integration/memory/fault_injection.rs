@@ -1,5 +1,7 @@
 //! In-memory nodes with injected faults (`Faults`), which users test their services with. Mostly on a paused clock.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use redlatch::{
     ClockDrift, Error, Faults, LockGuard, LockManager, LossReason, Node, OwnerToken, Retry,
@@ -152,7 +154,7 @@ async fn waiter_that_is_granted_lock_after_close_leaves_no_turn() {
     drop(holder);
     sleep(millis(50)).await;
     assert_eq!(closing.close().await, 0);
-    assert!(matches!(waiter.await.unwrap(), Err(Error::Closed)));
+    assert_matches!(waiter.await.unwrap(), Err(Error::Closed));
     drop(other.lock("k").shared().try_acquire().await.unwrap());
 }
 
@@ -264,7 +266,7 @@ async fn attempt_slower_than_tenth_of_fencing_retention_fails() {
     let request = || manager.lock("k").ttl(secs(600));
     faults.delay(secs(7));
     let error = request().try_acquire().await.unwrap_err();
-    assert!(matches!(error, Error::ValidityExpired { .. }), "{error:?}");
+    assert_matches!(error, Error::ValidityExpired { .. });
     faults.delay(secs(5));
     request().try_acquire().await.unwrap().forget();
 }

@@ -1,8 +1,8 @@
 //! In-memory nodes on tokio's paused clock, so that long durations pass instantly and are exact to the millisecond.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{assert_matches, sync::Arc};
 
 use redlatch::{ClockDrift, Error, FencingToken, LockManager, LossReason, OwnerToken};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -189,7 +189,7 @@ async fn while_held_drops_work_at_deadline(fixture: Fixture) {
         }
     };
     let error = guard.while_held(work).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::Expired, .. }), "{error:?}");
+    assert_matches!(error, Error::Lost { reason: LossReason::Expired, .. });
     assert_at(guard.valid_until());
     assert_eq!(steps.load(Ordering::SeqCst), 9);
 }
@@ -361,7 +361,7 @@ async fn run_drops_work_when_lock_is_taken(fixture: Fixture) {
     };
     let start = Instant::now();
     let error = request.run(work).await.unwrap_err();
-    assert!(matches!(error, Error::Lost { reason: LossReason::Taken, .. }), "{error:?}");
+    assert_matches!(error, Error::Lost { reason: LossReason::Taken, .. });
     assert!(start.elapsed() < secs(60 + 11), "the next renewal detects the loss");
 }
 

@@ -1,6 +1,7 @@
 //! Several guards of one lock within one manager: which of them ends the lock, and what the others then report.
 
 use std::{
+    assert_matches,
     pin::pin,
     sync::{Arc, Mutex},
     task::{Context, Wake, Waker},
@@ -350,5 +351,5 @@ async fn unchecked_guard_that_outlives_its_lock_warns_on_drop_in_memory() {
     drop(join(&manager).await);
     sleep(secs(2)).await;
     drop(older);
-    assert!(matches!(&warnings(&trace)[..], [warning] if warning.starts_with("lock lost before")));
+    assert_matches!(&warnings(&trace)[..], [warning] if warning.starts_with("lock lost before"));
 }

@@ -1,5 +1,7 @@
 //! `into_ticket` and `adopt`: handing a lock over to another process.
 
+use std::assert_matches;
+
 use redlatch::{Error, FencingToken, LockTicket, OwnerToken};
 
 use crate::support::{
@@ -87,7 +89,7 @@ async fn adopt_of_deleted_lock_returns_not_held(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").await.unwrap().into_ticket();
     fixture.delete("k", ticket.owner_token()).await;
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
-    assert!(matches!(&error, Error::NotHeld { key, .. } if key == "k"), "{error:?}");
+    assert_matches!(&error, Error::NotHeld { key, .. } if key == "k");
     assert_eq!(fixture.holder("k").await, None);
 }
 
@@ -95,7 +97,7 @@ async fn adopt_of_stolen_lock_returns_not_held(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").await.unwrap().into_ticket();
     fixture.steal("k", ticket.owner_token()).await;
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
 }
 
@@ -104,7 +106,7 @@ async fn adopt_with_wrong_owner_returns_not_held(fixture: Fixture) {
     let other_owner = OwnerToken::random();
     let ticket = LockTicket::new("k", other_owner, guard.fencing_token(), guard.ttl());
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     guard.extend(secs(30)).await.expect("the real owner still holds the lock");
 }
 
@@ -120,7 +122,7 @@ async fn assert_wrong_token_is_refused(fixture: &Fixture, offset: i64) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     let ticket = with_token_offset(&guard.into_ticket(), offset);
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
 }
 
 /// A copy of `ticket` with `offset` added to its fencing token.
@@ -218,7 +220,7 @@ async fn old_ticket_cannot_adopt_new_lock_of_same_owner(fixture: Fixture) {
     fixture.delete("k", &owner).await;
     let _new_guard = request().try_acquire().await.unwrap();
     let error = fixture.manager().adopt(ticket).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     assert_eq!(fixture.holder("k").await.as_deref(), Some("worker-7"));
 }
 
@@ -243,7 +245,7 @@ async fn adopt_of_expired_lock_returns_not_held(fixture: Fixture) {
     let ticket = fixture.manager().lock("k").ttl(millis(300)).await.unwrap().into_ticket();
     eventually("the key expires", async || fixture.lock_keys().is_empty()).await;
     let error = with_timeout(fixture.manager().adopt(ticket)).await.unwrap_err();
-    assert!(matches!(error, Error::NotHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::NotHeld { .. });
     assert!(fixture.lock_keys().is_empty());
 }
 

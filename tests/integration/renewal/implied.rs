@@ -1,11 +1,11 @@
 //! Implied renewal of locks whose TTL nobody has chosen, mostly with in-memory nodes on a paused clock.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
+use std::{assert_matches, pin::pin};
 
 use redlatch::{Faults, LockGuard, LockManager, LossReason, Node, OwnerToken};
 use tokio::runtime::Builder;
@@ -391,7 +391,7 @@ async fn acquire_does_not_yield_to_tokio() {
     let (manager, _) = manager();
     let acquire = pin!(lock_each_kind(&manager));
     let poll = acquire.poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(poll, Poll::Ready(_)));
+    assert_matches!(poll, Poll::Ready(_));
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! `start_renewal` and `stop_renewal` on a held lock, with in-memory nodes on a paused clock.
 
-use std::thread;
+use std::{assert_matches, thread};
 
 use redlatch::{Error, Faults, LockGuard, LockManager, LossReason, Node};
 use tokio::runtime::{Builder, Runtime};
@@ -137,7 +137,7 @@ async fn lock_that_was_never_renewed_reports_no_events_and_no_renewal_problem() 
     assert!(warnings(&trace)[0].contains("use `auto_renew`, `start_renewal` or a longer TTL"));
     let closed = manager.lock("b").on_renewal(events.callback()).await.unwrap();
     manager.close().await;
-    assert!(matches!(closed.start_renewal(), Err(Error::Closed)));
+    assert_matches!(closed.start_renewal(), Err(Error::Closed));
     assert_eq!(events.all(), []);
 }
 

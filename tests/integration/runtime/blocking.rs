@@ -1,7 +1,10 @@
 //! The blocking API: on plain threads, next to a runtime, and inside one.
 
-use std::thread::{scope, sleep, spawn};
 use std::time::Instant;
+use std::{
+    assert_matches,
+    thread::{scope, sleep, spawn},
+};
 
 use redlatch::{Error, LockManager, LossReason};
 use tokio::task::{block_in_place, spawn_blocking};
@@ -30,7 +33,7 @@ fn blocking_acquire_extend_and_release_work(fixture: Fixture) {
     let manager = fixture.manager();
     let guard = manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap();
     let error = manager.lock("k").blocking_try_acquire().unwrap_err();
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
     let error = manager.lock("k").wait_timeout(millis(50)).blocking_acquire().unwrap_err();
     assert!(error.is_timeout() && error.is_contended(), "{error:?}");
     guard.blocking_extend(secs(900)).unwrap();
@@ -127,7 +130,7 @@ fn blocking_close_releases_dropped_guards(fixture: Fixture) {
     let manager = fixture.manager();
     drop(manager.lock("k").ttl(secs(600)).blocking_acquire().unwrap());
     assert_eq!(manager.blocking_close(), 0);
-    assert!(matches!(manager.lock("k").blocking_acquire().unwrap_err(), Error::Closed));
+    assert_matches!(manager.lock("k").blocking_acquire().unwrap_err(), Error::Closed);
     runtime().block_on(fixture.wait_until_empty("k"));
 }
 

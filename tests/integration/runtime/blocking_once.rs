@@ -1,8 +1,11 @@
 //! A synchronous job that should succeed once: `blocking_run_once`, and the blocking calls for its mark.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread::{current, scope};
 use std::time::Duration;
+use std::{
+    assert_matches,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+};
 
 use redlatch::{Error, LockGuard, LockManager, LossReason, Once};
 use tokio::runtime::Handle;
@@ -105,7 +108,7 @@ fn blocking_run_once_returns_lost_without_mark_if_key_was_deleted(fixture: Fixtu
         });
         Ok(1)
     });
-    assert!(matches!(outcome, Err(Error::Lost { reason: LossReason::Taken, .. })), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost { reason: LossReason::Taken, .. }));
     assert_eq!(standby(&fixture).unwrap(), Once::Ran(STANDBY_VALUE));
 }
 

@@ -1,5 +1,7 @@
 //! `LockManager::close`: new work is rejected, pending releases complete, and the keys of live guards stay in Redis.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 use futures_util::future::join;
 use redlatch::{Error, LockGuard, LockManager, LossReason, OwnerToken, Result};
@@ -71,7 +73,7 @@ async fn closed_manager_rejects_acquire(fixture: Fixture) {
         manager.lock("k").run(async |_| ()).await.unwrap_err(),
     ];
     for error in errors {
-        assert!(matches!(error, Error::Closed), "{error:?}");
+        assert_matches!(error, Error::Closed);
     }
     assert_eq!(fixture.holder("k").await, None);
 }
@@ -81,7 +83,7 @@ async fn closed_manager_rejects_adopt(fixture: Fixture) {
     let manager = fixture.manager();
     manager.close().await;
     let error = manager.adopt(ticket.clone()).await.unwrap_err();
-    assert!(matches!(error, Error::Closed), "{error:?}");
+    assert_matches!(error, Error::Closed);
     let _guard = fixture.manager().adopt(ticket).await.expect("the ticket is still valid");
 }
 
@@ -90,7 +92,7 @@ async fn close_applies_to_clones(fixture: Fixture) {
     let clone = manager.clone();
     manager.close().await;
     let error = clone.lock("k").acquire().await.unwrap_err();
-    assert!(matches!(error, Error::Closed), "{error:?}");
+    assert_matches!(error, Error::Closed);
 }
 
 async fn close_completes_releases_of_dropped_guards(fixture: Fixture) {
@@ -158,7 +160,7 @@ async fn live_guard_cannot_be_extended_after_close(fixture: Fixture) {
     for error in
         [guard.extend(secs(60)).await.unwrap_err(), guard.try_extend(secs(60)).await.unwrap_err()]
     {
-        assert!(matches!(error, Error::Closed), "{error:?}");
+        assert_matches!(error, Error::Closed);
     }
 }
 
@@ -193,7 +195,7 @@ async fn close_fails_waiters_with_closed(fixture: Fixture) {
     tokio::time::sleep(millis(50)).await;
     assert_eq!(with_timeout(manager.close()).await, 0);
     let error = with_timeout(waiter).await.unwrap().unwrap_err();
-    assert!(matches!(error, Error::Closed), "{error:?}");
+    assert_matches!(error, Error::Closed);
 }
 
 async fn close_does_not_affect_other_manager(fixture: Fixture) {
@@ -226,7 +228,7 @@ async fn close_disconnects_subscriber_connections(fixture: Fixture) {
     })
     .await;
     assert_eq!(with_timeout(manager.close()).await, 0);
-    assert!(matches!(with_timeout(waiter).await.unwrap(), Err(Error::Closed)));
+    assert_matches!(with_timeout(waiter).await.unwrap(), Err(Error::Closed));
     eventually_without_timers("the connections are closed", || subscriber_count(&fixture) == 0)
         .await;
 }
@@ -348,7 +350,7 @@ async fn close_before_reply(
 }
 
 fn assert_closed(result: &Result<LockGuard>) {
-    assert!(matches!(result, Err(Error::Closed)), "{result:?}");
+    assert_matches!(result, Err(Error::Closed));
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Servers that replay their AOF with the ACL permissions of `default`: the manual's remedy, and the preflight check.
 
+use std::assert_matches;
+
 use redlatch::{LockManager, LockManagerBuilder, Once, Preflight, Severity};
 
 use crate::guide::acl_rules_after;
@@ -14,13 +16,13 @@ async fn lock_and_done_mark_survive_restart_with_documented_users() {
     drop(assert_findings(prefixed(&server), &[]).await);
     let manager = build(prefixed(&server));
     let guard = with_timeout(manager.lock("k").ttl(LONG_TTL).acquire()).await.unwrap();
-    assert!(matches!(run_job(&manager).await, Once::Ran(())));
+    assert_matches!(run_job(&manager).await, Once::Ran(()));
 
     restart(&server).await;
     let rival = build(prefixed(&server));
     let error = with_timeout(rival.lock("k").try_acquire()).await.unwrap_err();
     assert!(error.is_contended(), "{error:?}");
-    assert!(matches!(run_job(&rival).await, Once::Done { .. }));
+    assert_matches!(run_job(&rival).await, Once::Done { .. });
     assert_eq!(server.counter("{app:k}:fence"), Some(guard.fencing_token().get()));
 }
 

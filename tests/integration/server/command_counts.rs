@@ -1,5 +1,7 @@
 //! Counts the commands that each operation sends to the servers.
 
+use std::assert_matches;
+
 use redlatch::{Error, LockGuard, LockManager, OwnerToken};
 use tokio::time::{Instant, sleep};
 
@@ -326,10 +328,7 @@ async fn refused_unfenced_attempt_sends_one_set_and_one_script(fixture: Fixture)
     set_foreign_lock(&fixture);
     let monitors: Vec<_> = fixture.servers().iter().map(Monitor::start).collect();
     let error = manager.lock("k").try_acquire().await.unwrap_err();
-    assert!(
-        matches!(error, Error::AlreadyHeld { retry_after: Some(left), .. } if left > secs(300)),
-        "{error:?}"
-    );
+    assert_matches!(error, Error::AlreadyHeld { retry_after: Some(left), .. } if left > secs(300));
     assert_eq!(manager.close().await, 0);
     let sent = monitors.iter().map(|monitor| {
         let commands = monitor.commands();

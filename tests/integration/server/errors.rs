@@ -1,10 +1,10 @@
 //! Nodes that return errors or cannot be reached. The error must name each failed node and its cause, and the node's
 //! data must stay unchanged.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::TcpListener;
 use std::thread::spawn;
+use std::{assert_matches, collections::BTreeMap};
 
 use redlatch::{Error, LockManager, LockManagerBuilder, Retry};
 
@@ -154,7 +154,7 @@ async fn assert_majority_works(faulty: Faulty) {
     let guard = with_timeout(manager().lock("k").ttl(secs(60)).acquire()).await.unwrap();
     with_timeout(guard.extend(secs(600))).await.unwrap();
     let error = with_timeout(manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
     let status = with_timeout(manager().inspect("k")).await.unwrap();
     assert_eq!(status.owner_token(), Some(guard.owner_token()));
     with_timeout(guard.release()).await.unwrap();

@@ -1,5 +1,7 @@
 //! Servers at `maxmemory` with the `noeviction` policy. A holder must still be able to keep and release its lock.
 
+use std::assert_matches;
+
 use redlatch::{Error, OwnerToken};
 
 use crate::support::{Events, Fixture, Server, eventually, millis, on_servers, secs, with_timeout};
@@ -104,7 +106,7 @@ async fn held_lock_returns_already_held_when_out_of_memory(fixture: Fixture) {
     let guard = fixture.manager().lock("k").ttl(secs(600)).await.unwrap();
     exhaust_memory(&fixture).await;
     let error = with_timeout(fixture.manager().lock("k").try_acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
     let error = with_timeout(fixture.manager().lock("other").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     with_timeout(guard.release()).await.unwrap();
@@ -130,10 +132,7 @@ async fn unfenced_lock_stays_usable_when_out_of_memory(fixture: Fixture) {
     exhaust_memory(&fixture).await;
     with_timeout(guard.try_extend(secs(600))).await.unwrap();
     let error = with_timeout(manager.lock("k").try_acquire()).await.unwrap_err();
-    assert!(
-        matches!(error, Error::AlreadyHeld { retry_after: Some(left), .. } if left > secs(300)),
-        "{error:?}"
-    );
+    assert_matches!(error, Error::AlreadyHeld { retry_after: Some(left), .. } if left > secs(300));
     let error = with_timeout(manager.lock("other").try_acquire()).await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     with_timeout(guard.release()).await.unwrap();

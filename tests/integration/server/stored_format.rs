@@ -1,5 +1,7 @@
 //! The keys and values stored in Redis, and mutual exclusion with the locks of other libraries.
 
+use std::assert_matches;
+
 use redlatch::{Error, OwnerToken};
 
 use crate::support::{Fixture, eventually, everywhere, millis, on_servers, secs, with_timeout};
@@ -114,7 +116,7 @@ async fn foreign_key_without_expiry_counts_as_held(fixture: Fixture) {
         server.command(&["SET", "k", "foreign"]);
     }
     let error = fixture.manager().lock("k").try_acquire().await.unwrap_err();
-    assert!(matches!(error, Error::AlreadyHeld { .. }), "{error:?}");
+    assert_matches!(error, Error::AlreadyHeld { .. });
     let request = fixture.manager().lock("k").wait_timeout(secs(1));
     assert!(with_timeout(request.acquire()).await.unwrap_err().is_contended());
 }
@@ -173,7 +175,7 @@ async fn empty_key_is_rejected(fixture: Fixture) {
 async fn key_of_513_bytes_is_rejected(fixture: Fixture) {
     for key in ["x".repeat(513), "é".repeat(257)] {
         let error = fixture.manager().lock(key).try_acquire().await.unwrap_err();
-        assert!(matches!(error, Error::Config { .. }), "{error:?}");
+        assert_matches!(error, Error::Config { .. });
     }
 }
 
@@ -183,7 +185,7 @@ async fn different_key_prefixes_do_not_conflict(fixture: Fixture) {
     let _a = a.lock("k").try_acquire().await.unwrap();
     let _b = b.lock("k").try_acquire().await.unwrap();
     let same = fixture.manager().lock("a:k").try_acquire().await.unwrap_err();
-    assert!(matches!(same, Error::AlreadyHeld { .. }), "{same:?}");
+    assert_matches!(same, Error::AlreadyHeld { .. });
 }
 
 async fn owner_token_of_256_bytes_is_accepted(fixture: Fixture) {

@@ -1,6 +1,6 @@
 //! Bounded waiting for readers, permits and requests with limited retries.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use redlatch::{LockAnyRequest, LockManager, Node, Retry};
@@ -223,7 +223,7 @@ async fn keeping_turn_neither_uses_nor_adds_retries_in_memory() {
     let (retry, started) =
         (Retry::jittered(secs(7), Duration::ZERO).max_retries(2), Instant::now());
     let error = fixture.manager().lock("k").retry(retry).await.unwrap_err();
-    assert!(matches!(error, redlatch::Error::RetriesExhausted { attempts: 3, .. }), "{error:?}");
+    assert_matches!(error, redlatch::Error::RetriesExhausted { attempts: 3, .. });
     assert!((secs(14)..secs(15)).contains(&started.elapsed()), "{:?}", started.elapsed());
 }
 

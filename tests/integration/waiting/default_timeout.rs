@@ -1,7 +1,7 @@
 //! The manager's `wait_timeout`, which is the default for its requests.
 
-use std::convert::Infallible;
 use std::time::Duration;
+use std::{assert_matches, convert::Infallible};
 
 use futures_util::future::join_all;
 use redlatch::{Error, LockManager, Node, Once, Result};
@@ -19,7 +19,7 @@ fn manager(node: Node) -> LockManager {
 async fn assert_times_out<T>(after: Duration, request: impl Future<Output = Result<T>>) {
     let started = Instant::now();
     let error = with_timeout(request).await.err();
-    assert!(matches!(error, Some(Error::WaitTimeout { .. })), "{error:?}");
+    assert_matches!(error, Some(Error::WaitTimeout { .. }));
     assert_eq!(started.elapsed(), after);
 }
 

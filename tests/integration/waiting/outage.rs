@@ -1,9 +1,9 @@
 //! Outages: servers that hang, crash, restart or reject writes. Calls must end in bounded time, errors must name the
 //! failed nodes, and the manager must recover.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{assert_matches, sync::Arc};
 
 use redlatch::{Error, LockGuard, LockManager, LockManagerBuilder, Node, Retry};
 use tokio::time::Instant;
@@ -123,7 +123,7 @@ async fn quorum_of_five_recovers_when_three_paused_servers_resume() {
     let manager = connected_manager(&fixture, millis(500)).await;
     fixture.servers()[..3].iter().for_each(Server::pause);
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     fixture.servers()[..3].iter().for_each(Server::resume);
     drop(acquire_eventually(&manager).await);
     fixture.wait_until_empty("k").await;
@@ -204,7 +204,7 @@ async fn wait_timeout_during_outage_reports_unavailable(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::kill);
     let request = manager.lock("k").wait_timeout(millis(50));
     let error = with_timeout(request.acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::WaitTimeout { .. }), "{error:?}");
+    assert_matches!(error, Error::WaitTimeout { .. });
     assert!(error.is_timeout() && error.is_unavailable() && !error.is_contended());
     assert_all_named(&fixture, &error);
 }
@@ -232,7 +232,7 @@ async fn reply_from_majority_resets_outage_timer(fixture: Fixture) {
     });
     let request = manager.lock("k").retry(retry.max_retries(200));
     let error = with_timeout(request.acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::RetriesExhausted { attempts: 201, .. }), "{error:?}");
+    assert_matches!(error, Error::RetriesExhausted { attempts: 201, .. });
 }
 
 async fn zero_outage_patience_makes_one_attempt(fixture: Fixture) {
@@ -278,7 +278,7 @@ async fn outage_deadline_is_shared_by_all_waiters(fixture: Fixture) {
     fixture.servers().iter().for_each(Server::kill);
     for waiter in waiters {
         let error = with_timeout(waiter).await.unwrap().unwrap_err();
-        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        assert_matches!(error, Error::Unavailable { .. });
     }
     assert!(
         started.elapsed() < secs(15),
@@ -332,7 +332,7 @@ async fn release_on_read_only_servers_reports_cause(fixture: Fixture) {
     .await;
     command(&fixture, &["REPLICAOF", "127.0.0.1", "1"]);
     let error = with_timeout(guard.release()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { reached: 0, .. });
     for node in error.node_errors() {
         let causes = error_messages(node).join(": ");
         assert!(causes.contains("read only"), "{causes}");
@@ -376,14 +376,14 @@ async fn assert_exhausted(fixture: &Fixture, manager: &LockManager, attempts: u3
         panic!("{error:?}");
     };
     assert_eq!((key.as_str(), *made), ("k", attempts));
-    assert!(matches!(**source, Error::Unavailable { .. }), "{source:?}");
+    assert_matches!(**source, Error::Unavailable { .. });
     assert!(error.is_unavailable() && !error.is_timeout() && !error.is_contended());
     assert_all_named(fixture, &error);
 }
 
 /// Asserts that `error` is `Unavailable`, with no node reached, and that it names the fixture's servers.
 fn assert_all_unavailable(fixture: &Fixture, error: &Error) {
-    assert!(matches!(error, Error::Unavailable { reached: 0, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { reached: 0, .. });
     assert_all_named(fixture, error);
 }
 

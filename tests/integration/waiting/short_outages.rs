@@ -1,9 +1,9 @@
 //! Short outages: waiters survive them at any position in the queue.
 
-use std::io::Write;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{assert_matches, io::Write};
 
 use redlatch::{Error, LockGuard, LockManager, LockRequest, OwnerToken, Result};
 use tokio::task::JoinHandle;
@@ -239,7 +239,7 @@ async fn wait_timeout_bounds_first_attempt(fixture: Fixture) {
     for ended in [first.map(drop), second.map(drop), joined.map(drop), set.map(drop)] {
         let error = ended.unwrap_err();
         let Error::WaitTimeout { attempts: 1, source, .. } = &error else { panic!("{error:?}") };
-        assert!(matches!(**source, Error::Unavailable { reached: 0, .. }), "{source:?}");
+        assert_matches!(**source, Error::Unavailable { reached: 0, .. });
         assert!(error.is_timeout() && error.is_unavailable());
     }
     fixture.servers().iter().for_each(Server::resume);
@@ -279,7 +279,7 @@ async fn held_key_on_one_of_two_nodes_does_not_hide_outage_of_other() {
     set_foreign_locks(&fixture, &["k"]);
     fixture.servers()[1].pause();
     let error = with_timeout(manager.lock("k").acquire()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { needed: 2, reached: 1, .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { needed: 2, reached: 1, .. });
     assert!(manager.lock("k").try_acquire().await.unwrap_err().is_contended());
     fixture.servers()[1].resume();
 }

@@ -1,6 +1,9 @@
 //! How errors and `inspect` report the waiter that has the turn.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    assert_matches,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use redlatch::{Error, LockManager, Waiter};
 
@@ -35,7 +38,7 @@ async fn reader_that_yields_reports_waiting_writer(fixture: Fixture) {
     let error = refusal.unwrap();
     assert_eq!(error.to_string(), "lock \"k\" is reserved because a writer is waiting");
     assert!(error.is_contended());
-    assert!(matches!(
+    assert_matches!(
         error,
         Error::AlreadyHeld {
             yielded_to: Some(Waiter::Writer),
@@ -43,7 +46,7 @@ async fn reader_that_yields_reports_waiting_writer(fixture: Fixture) {
             retry_after: Some(_),
             ..
         }
-    ));
+    );
 }
 
 async fn writer_that_yields_reports_older_request(fixture: Fixture) {
@@ -110,5 +113,5 @@ async fn inspect_of_uncontended_lock_sends_one_command_without_turn_key() {
     writer_since(&manager).await;
     let mut commands = monitor.commands();
     commands.retain(|command| !command.contains("PING"));
-    assert!(matches!(&commands[..], [command] if !command.contains(TURN)), "{commands:?}");
+    assert_matches!(&commands[..], [command] if !command.contains(TURN), "{commands:?}");
 }

@@ -104,6 +104,8 @@ fn describe(outcome: &Result<Once<u64, String>>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -120,7 +122,7 @@ mod tests {
         stopped.unwrap();
         assert_eq!(outcome.unwrap(), Once::Ran(7));
         assert!(*is_stopped.read().await);
-        assert!(matches!(report(&manager, 8).await, Err(redlatch::Error::Closed)));
+        assert_matches!(report(&manager, 8).await, Err(redlatch::Error::Closed));
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ mod address_changes;
 mod two_servers;
 
 use std::{
+    assert_matches,
     net::Ipv4Addr,
     pin::pin,
     sync::{Arc, mpsc},
@@ -154,9 +155,9 @@ async fn timeout_names_only_lookup_that_has_run_for_half_of_it() {
     let connector = Connector::from_url("redis://recent.test").unwrap();
     assert!(resolve("recent.test", 0).now_or_never().is_none());
     advance(NODE_TIMEOUT / 4).await;
-    assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::TimedOut(_)));
+    assert_matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::TimedOut(_));
     advance(NODE_TIMEOUT / 4).await;
-    assert!(matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::SlowLookup(..)));
+    assert_matches!(connector.timeout_failure(NODE_TIMEOUT), Failure::SlowLookup(..));
 }
 
 #[test]

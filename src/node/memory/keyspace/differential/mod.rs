@@ -11,7 +11,7 @@
 mod removals;
 mod server;
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -194,10 +194,7 @@ fn touch_of_done_key_reports_mark_and_holder_name() {
 fn late_acquire_is_refused_by_key_that_its_attempt_kept() {
     let commands = [ACQUIRE, release(Some(Mark::Kept)), ACQUIRE];
     let (response, _) = last_result(Client::Chosen, &commands, Delivery::AtMostOnce);
-    assert!(
-        matches!(response, Response::Refused { conflict: Conflict::OtherOwner, .. }),
-        "{response:?}"
-    );
+    assert_matches!(response, Response::Refused { conflict: Conflict::OtherOwner, .. });
 }
 
 #[test]
