@@ -158,7 +158,7 @@ impl LockStatus {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::in_memory();
-    /// manager.lock("nightly").await?.complete(Duration::from_secs(3600)).await?;
+    /// manager.lock("nightly").await?.complete(Duration::from_hours(1)).await?;
     /// assert!(manager.inspect("nightly").await?.is_done());
     /// # Ok(()) }
     /// ```

@@ -126,7 +126,7 @@ macro_rules! blocking_guards {
             /// # use redlatch::LockManager;
             /// let manager = LockManager::in_memory();
             #[doc = concat!("let held = ", $request, ".blocking_acquire()?;")]
-            /// held.blocking_extend(Duration::from_secs(60))?;
+            /// held.blocking_extend(Duration::from_mins(1))?;
             /// assert!(held.remaining() > Duration::from_secs(50));
             /// # Ok::<(), redlatch::Error>(())
             /// ```

@@ -229,8 +229,8 @@ impl LockGuard {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let guard = LockManager::in_memory().lock("k").ttl(Duration::from_secs(5)).await?;
-    /// guard.extend(Duration::from_secs(60)).await?;
-    /// assert_eq!(guard.ttl(), Duration::from_secs(60));
+    /// guard.extend(Duration::from_mins(1)).await?;
+    /// assert_eq!(guard.ttl(), Duration::from_mins(1));
     /// guard.try_extend(Duration::from_secs(90)).await?; // the same, but without retries
     /// # Ok(()) }
     /// ```
@@ -258,7 +258,7 @@ impl LockGuard {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let guard = LockManager::in_memory().lock("k").await?;
-    /// guard.try_extend(Duration::from_secs(60)).await?;
+    /// guard.try_extend(Duration::from_mins(1)).await?;
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
@@ -295,7 +295,7 @@ impl LockGuard {
     /// let ticket = manager.lock("k").await?.into_ticket();
     /// let guard = manager.adopt(ticket).await?;
     /// guard.start_renewal()?;
-    /// tokio::time::sleep(Duration::from_secs(3600)).await;
+    /// tokio::time::sleep(Duration::from_hours(1)).await;
     /// assert!(guard.is_valid());
     /// # Ok(()) }
     /// ```
@@ -383,7 +383,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let guard = LockManager::in_memory().lock("k").ttl(Duration::from_millis(50)).await?;
     /// assert_eq!(guard.while_held(async { 42 }).await?, 42);
-    /// let too_long = tokio::time::sleep(Duration::from_secs(60));
+    /// let too_long = tokio::time::sleep(Duration::from_mins(1));
     /// assert!(guard.while_held(too_long).await.unwrap_err().is_lost());
     /// # Ok(()) }
     /// ```

@@ -39,7 +39,7 @@ const MAX_MARK_WAIT: Duration = Duration::from_secs(30);
 /// let manager = LockManager::in_memory();
 /// let run = async || {
 ///     let request = manager.lock("invoices:2026-11");
-///     request.run_once(Duration::from_secs(86_400), async |_| Ok::<_, String>("sent")).await
+///     request.run_once(Duration::from_hours(24), async |_| Ok::<_, String>("sent")).await
 /// };
 /// std::assert_matches!(run().await?, Once::Ran("sent"));
 /// std::assert_matches!(run().await?, Once::Done { .. });
@@ -116,7 +116,7 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::in_memory();
     /// let request = manager.lock("report:2026-11-27");
-    /// match request.run_once(Duration::from_secs(86_400), async |_| "7".parse::<u32>()).await? {
+    /// match request.run_once(Duration::from_hours(24), async |_| "7".parse::<u32>()).await? {
     ///     Once::Ran(pages) => println!("{pages} pages"),
     ///     Once::Failed(error) => println!("failed, and may be tried again: {error}"),
     ///     Once::Done { .. } => println!("already done"),
@@ -159,8 +159,8 @@ impl LockRequest {
     /// # use std::{error::Error, time::Duration};
     /// # use redlatch::{LockManager, Once};
     /// let manager = LockManager::in_memory();
-    /// let request = manager.lock("export:2026-11-27").wait_timeout(Duration::from_secs(3600));
-    /// let outcome = request.blocking_run_once(Duration::from_secs(86_400), |guard| {
+    /// let request = manager.lock("export:2026-11-27").wait_timeout(Duration::from_hours(1));
+    /// let outcome = request.blocking_run_once(Duration::from_hours(24), |guard| {
     ///     for table in ["orders", "invoices"] {
     ///         if !guard.is_valid() {
     ///             return Err("the lock was lost");
@@ -269,7 +269,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let manager = LockManager::in_memory();
     /// let guard = manager.lock("import:2026-11-27").try_acquire().await?;
-    /// guard.complete(Duration::from_secs(86_400)).await?;
+    /// guard.complete(Duration::from_hours(24)).await?;
     /// assert!(manager.lock("import:2026-11-27").try_acquire().await.unwrap_err().is_contended());
     /// # Ok(()) }
     /// ```
@@ -309,7 +309,7 @@ impl LockGuard {
     /// # use redlatch::LockManager;
     /// let manager = LockManager::in_memory();
     /// let guard = manager.lock("import:2026-11-27").blocking_try_acquire()?;
-    /// guard.blocking_complete(Duration::from_secs(86_400))?;
+    /// guard.blocking_complete(Duration::from_hours(24))?;
     /// assert!(manager.blocking_inspect("import:2026-11-27")?.is_done());
     /// # Ok::<(), redlatch::Error>(())
     /// ```

@@ -158,7 +158,7 @@ impl LockSet {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let set = LockManager::in_memory().lock_all(["a", "b"]).acquire().await?;
-    /// set.extend(Duration::from_secs(60)).await?;
+    /// set.extend(Duration::from_mins(1)).await?;
     /// # Ok(()) }
     /// ```
     #[doc(alias("renew", "refresh"))]
@@ -184,7 +184,7 @@ impl LockSet {
     /// # use redlatch::LockManager;
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
     /// let set = LockManager::in_memory().lock_all(["a", "b"]).acquire().await?;
-    /// set.try_extend(Duration::from_secs(60)).await?;
+    /// set.try_extend(Duration::from_mins(1)).await?;
     /// # Ok(()) }
     /// ```
     pub async fn try_extend(&self, ttl: Duration) -> Result<()> {
@@ -205,7 +205,7 @@ impl LockSet {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
     /// let set = LockManager::in_memory().lock_all(["a", "b"]).ttl(Duration::from_secs(10)).acquire().await?;
     /// set.start_renewal()?;
-    /// tokio::time::sleep(Duration::from_secs(3600)).await;
+    /// tokio::time::sleep(Duration::from_hours(1)).await;
     /// assert!(set.is_valid());
     /// set.stop_renewal();
     /// # Ok(()) }

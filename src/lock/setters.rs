@@ -171,7 +171,7 @@ macro_rules! setters {
         /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
         /// let manager = LockManager::in_memory();
         /// let guard = manager.lock("report").ttl(Duration::from_secs(10)).auto_renew().await?;
-        /// tokio::time::sleep(Duration::from_secs(3600)).await;
+        /// tokio::time::sleep(Duration::from_hours(1)).await;
         /// guard.release().await?; // fails with `NotHeld` if the lock was lost
         /// # Ok(()) }
         /// ```
@@ -197,7 +197,7 @@ macro_rules! setters {
         /// let manager = LockManager::in_memory();
         /// let request = manager.lock("report").ttl(Duration::from_secs(30));
         /// let guard = request.auto_renew_every(Duration::from_secs(5)).await?;
-        /// tokio::time::sleep(Duration::from_secs(3600)).await;
+        /// tokio::time::sleep(Duration::from_hours(1)).await;
         /// assert!(guard.remaining() > Duration::from_secs(20));
         /// # Ok(()) }
         /// ```
@@ -256,7 +256,7 @@ macro_rules! setters {
         /// # use redlatch::{LockManager, LossReason};
         /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
         /// let manager = LockManager::in_memory();
-        /// let request = manager.lock("report").max_hold(Duration::from_secs(60));
+        /// let request = manager.lock("report").max_hold(Duration::from_mins(1));
         /// let guard = request.await?;
         /// assert_eq!(guard.lost().await, LossReason::Expired); // after a minute
         /// # Ok(()) }
@@ -298,7 +298,7 @@ macro_rules! setters {
         /// # use redlatch::LockManager;
         /// # #[tokio::main(flavor = "current_thread")] async fn main() -> redlatch::Result<()> {
         /// let manager = LockManager::in_memory();
-        /// let guard = manager.lock("nightly").min_hold(Duration::from_secs(60)).try_acquire().await?;
+        /// let guard = manager.lock("nightly").min_hold(Duration::from_mins(1)).try_acquire().await?;
         /// guard.release().await?;
         /// assert!(manager.lock("nightly").try_acquire().await.unwrap_err().is_contended());
         /// # Ok(()) }

@@ -64,7 +64,7 @@ impl Node {
     ///
     /// let node = Node::open("redis://127.0.0.1:6379")?.with_credentials(|| async {
     ///     let token = token().await?;
-    ///     Ok::<_, io::Error>(Credentials::new("locks", token).valid_for(Duration::from_secs(900)))
+    ///     Ok::<_, io::Error>(Credentials::new("locks", token).valid_for(Duration::from_mins(15)))
     /// });
     /// let manager = LockManager::single(node).build()?;
     /// # Ok::<(), redlatch::Error>(())

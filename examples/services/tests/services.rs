@@ -10,7 +10,7 @@ use tokio::{
 };
 
 /// Upper bound for every wait, far longer than any step takes.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[tokio::test]
 async fn web_service_responds_and_releases_before_shutdown() {

@@ -69,7 +69,7 @@ async fn report(tick: Tick, replica: Data<Replica>) -> Result<(), BoxDynError> {
     let request = replica.manager.lock(format!("report:{due}"));
     // The wait is longer than `max_hold`, which covers one takeover from a replica that fails, hangs or crashes.
     let request = request.max_hold(MAX_HOLD).wait_timeout(MAX_HOLD * 2);
-    match request.run_once(Duration::from_secs(60), async |_| Ok(due)).await? {
+    match request.run_once(Duration::from_mins(1), async |_| Ok(due)).await? {
         Once::Ran(due) => {
             replica.log.print(replica.name, format!("has made report {due}"));
             replica.runs.add_permits(1);
