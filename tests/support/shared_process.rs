@@ -10,7 +10,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const DESCRIPTOR_LIMIT: u64 = 10_240;
 
 /// Raises the soft limit of file descriptors, which is only 256 on macOS. Never lowers it.
-#[expect(clippy::print_stderr, reason = "the test runner shows it with each test that fails")]
 pub(crate) fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let allowed = limit.maximum.map_or(DESCRIPTOR_LIMIT, |hard| hard.min(DESCRIPTOR_LIMIT));

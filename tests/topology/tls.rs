@@ -52,7 +52,7 @@ fn invalid_pem_is_rejected_without_leaking_key() {
             node.clone().with_client_certificate(cert.clone(), on_one_line.clone()),
             node.clone().with_client_certificate(on_one_line.clone(), key.clone()),
             node.clone().with_ca(on_one_line.clone()),
-            node.clone().with_ca("/etc/ssl/ca.pem"),
+            node.with_ca("/etc/ssl/ca.pem"),
         ] {
             let error = LockManager::single(node).build().unwrap_err();
             assert!(error.is_config() && error.to_string().contains("PEM"), "{error}");
