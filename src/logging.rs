@@ -5,7 +5,7 @@
 //! if any task has held `Span::enter` across an await.
 
 use std::{
-    mem,
+    mem::{self, DropGuard},
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     task::{Context, Poll},
@@ -87,7 +87,9 @@ impl Span {
     pub(crate) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
         // If `tracing::Span::enter` panicked, its guard would not exist, and the span would stay current on this thread.
         self.0.with_subscriber(|(id, subscriber)| ignore_panic(|| subscriber.enter(id)));
-        let _exit = ExitOnDrop(&self.0);
+        let _exit = DropGuard::new(&self.0, |span| {
+            span.with_subscriber(|(id, subscriber)| ignore_panic(|| subscriber.exit(id)));
+        });
         work()
     }
 }
@@ -108,14 +110,6 @@ impl Drop for Span {
 impl From<&Span> for Option<tracing::span::Id> {
     fn from(span: &Span) -> Self {
         span.0.id()
-    }
-}
-
-struct ExitOnDrop<'a>(&'a tracing::Span);
-
-impl Drop for ExitOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.with_subscriber(|(id, subscriber)| ignore_panic(|| subscriber.exit(id)));
     }
 }
 

@@ -1,7 +1,6 @@
 //! The nodes of a manager and their clients: sends rounds, waits for their results and subscribes to release notices.
 
 use std::{
-    convert::Infallible,
     future::{Future, pending},
     sync::Arc,
     time::Duration,
@@ -182,7 +181,7 @@ impl Quorum {
 
     /// Reconnects each disconnected node as soon as its backoff allows, for as long as this future is polled. It never
     /// completes.
-    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
+    pub(crate) async fn keep_reconnecting(&self) -> ! {
         // Boxed to save memory: this future is embedded in the future of every waiting acquire, but few of them poll
         // it.
         Box::pin(join_all(self.clients.iter().map(NodeClient::keep_reconnecting))).await;

@@ -5,7 +5,6 @@
 //! next call of `ensure_task`, or until the [stall check](super::stall_check) moves the task to the dedicated runtime.
 
 use std::{
-    convert::Infallible,
     mem,
     panic::AssertUnwindSafe,
     sync::{Arc, Weak},
@@ -117,7 +116,7 @@ struct Inbox {
 struct KnownRuntime {
     runtime: Handle,
     /// Dropping this ends the task that holds the [`RuntimeExitGuard`] for this runtime.
-    _drop_tx: oneshot::Sender<Infallible>,
+    _drop_tx: oneshot::Sender<!>,
 }
 
 /// Held by an otherwise idle task, which its runtime drops at shutdown. Dropping the guard removes that runtime from
@@ -275,7 +274,7 @@ impl Runtimes {
     ///
     /// Returns `None` if the runtime is already known. Otherwise returns a receiver that completes when the entry is
     /// dropped, at the latest together with the manager.
-    fn register(&mut self, runtime: &Handle) -> Option<oneshot::Receiver<Infallible>> {
+    fn register(&mut self, runtime: &Handle) -> Option<oneshot::Receiver<!>> {
         if self.known_runtimes.iter().any(|known| known.runtime.id() == runtime.id()) {
             return None;
         }

@@ -1,6 +1,6 @@
 //! [`NodeClient`]: one interface for a manager's requests to a Redis node or an in-memory node.
 
-use std::{collections::BTreeSet, convert::Infallible, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 
@@ -277,7 +277,7 @@ impl NodeClient {
     }
 
     /// Reconnects whenever the node is down and the back-off has elapsed, for as long as this future is polled.
-    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
+    pub(crate) async fn keep_reconnecting(&self) -> ! {
         match &self.backend {
             Backend::Redis(connection, _) => connection.keep_reconnecting().await,
             Backend::Memory(client) => client.keep_reconnecting().await,

@@ -281,7 +281,7 @@ impl SharedSubscriber {
                 PushKind::Disconnection => disconnected.notify_one(),
                 _ => {}
             }
-            Ok::<_, std::convert::Infallible>(())
+            Ok::<_, !>(())
         };
         let connect = pin!(self.connector.connect_for_pushes(on_push, self.node_timeout));
         self.connector.with_connect_timeout(self.node_timeout, connect).await

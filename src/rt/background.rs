@@ -1,7 +1,6 @@
 //! Selects the runtime for a manager's background tasks, and runs blocking calls.
 
 use std::{
-    convert::Infallible,
     future::Future,
     io, mem,
     pin::pin,
@@ -49,7 +48,7 @@ struct BackgroundState {
 struct RuntimeThread {
     runtime: Handle,
     /// The thread ends when this is dropped.
-    _shutdown_tx: oneshot::Sender<Infallible>,
+    _shutdown_tx: oneshot::Sender<!>,
 }
 
 impl Background {
@@ -212,7 +211,7 @@ impl RuntimeThread {
             };
             // Cannot fail: the caller is blocked on the receiver.
             let _sent = start_tx.send(Ok(runtime.handle().clone()));
-            let _closed: Result<Infallible, _> = runtime.block_on(shutdown_rx);
+            let _closed: Result<!, _> = runtime.block_on(shutdown_rx);
             runtime.shutdown_background();
         };
         drop(thread::Builder::new().name("redlatch".to_owned()).spawn(run)?);

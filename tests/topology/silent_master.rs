@@ -1,6 +1,5 @@
 //! A cluster master that stops replying while the manager keeps getting replies from another shard.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use redlatch::{LockGuard, LockManager, Node};
@@ -266,7 +265,7 @@ async fn hold_renewed_lock(node: Node) -> (LockManager, LockGuard, Events) {
 
 /// Runs `steps` while `manager` takes locks on another shard, whose replies reset the count of consecutive timeouts.
 async fn beside_traffic(manager: &LockManager, steps: impl Future<Output = ()>) {
-    let traffic = async || -> Infallible {
+    let traffic = async || -> ! {
         loop {
             drop(manager.lock(OTHER_KEY).try_acquire().await);
             sleep(millis(20)).await;

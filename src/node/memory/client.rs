@@ -2,7 +2,7 @@
 //!
 //! A *fault* is an outage or delay that a test has injected into the node.
 
-use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{
@@ -123,7 +123,7 @@ impl MemoryClient {
     }
 
     /// Calls `on_reconnect` each time the node recovers from a fault, for as long as this future is polled.
-    pub(crate) async fn keep_reconnecting(&self) -> Infallible {
+    pub(crate) async fn keep_reconnecting(&self) -> ! {
         loop {
             self.store.faults.wait_for_recovery().await;
             (self.on_reconnect)();

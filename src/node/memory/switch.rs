@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    mem::DropGuard,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -25,22 +26,6 @@ pub(crate) struct FaultSwitch {
     queue: Mutex<()>,
     /// How many commands are in the queue.
     queued_count: AtomicUsize,
-}
-
-/// Counts a command in `queued_count` until the guard is dropped.
-struct QueuedGuard<'a>(&'a AtomicUsize);
-
-impl<'a> QueuedGuard<'a> {
-    fn new(queued_count: &'a AtomicUsize) -> Self {
-        queued_count.fetch_add(1, Ordering::SeqCst);
-        Self(queued_count)
-    }
-}
-
-impl Drop for QueuedGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +95,11 @@ impl FaultSwitch {
     ) -> Result<T, NodeError> {
         let timeout_error = || NodeError::new(node_name, Failure::TimedOut(node_timeout));
         let queue_slot = async {
-            let queue_slot = (QueuedGuard::new(&self.queued_count), self.queue.lock().await);
+            self.queued_count.fetch_add(1, Ordering::SeqCst);
+            let counted = DropGuard::new(&self.queued_count, |count| {
+                count.fetch_sub(1, Ordering::SeqCst);
+            });
+            let queue_slot = (counted, self.queue.lock().await);
             self.wait_until(|fault| fault != Fault::Hung).await;
             queue_slot
         };

@@ -1,7 +1,7 @@
 //! Requests that do not wait, when their connection closes under the attempt.
 
+use std::assert_matches;
 use std::time::Duration;
-use std::{assert_matches, convert::Infallible};
 
 use futures_util::future::join;
 use redlatch::{LockManager, Once, OwnerToken, Retry};
@@ -70,7 +70,7 @@ async fn semaphore_is_retried_when_connection_closes() {
 #[tokio::test]
 async fn run_once_is_retried_when_connection_closes() {
     assert_survives_closed_connection(async |manager| {
-        let once = manager.lock("k").run_once(LONG_TTL, async |_| Ok::<_, Infallible>(())).await;
+        let once = manager.lock("k").run_once(LONG_TTL, async |_| Ok::<_, !>(())).await;
         assert_matches!(once, Ok(Once::Ran(())));
     })
     .await;

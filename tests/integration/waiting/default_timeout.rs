@@ -1,7 +1,7 @@
 //! The manager's `wait_timeout`, which is the default for its requests.
 
+use std::assert_matches;
 use std::time::Duration;
-use std::{assert_matches, convert::Infallible};
 
 use futures_util::future::join_all;
 use redlatch::{Error, LockManager, Node, Once, Result};
@@ -64,7 +64,7 @@ async fn default_applies_during_outage_in_memory() {
 async fn run_once_and_elections_ignore_default_in_memory() {
     let manager = manager(Node::in_memory());
     let (_held, started) = (manager.lock("k").await.unwrap(), Instant::now());
-    let once = manager.lock("k").run_once(LONG_TTL, async |_| Ok::<_, Infallible>(())).await;
+    let once = manager.lock("k").run_once(LONG_TTL, async |_| Ok::<_, !>(())).await;
     assert!(matches!(once, Ok(Once::Running { .. })) && started.elapsed().is_zero(), "{once:?}");
     let _leader = manager.election("e").campaign().await.unwrap();
     assert!(timeout(2 * WAIT, manager.election("e").campaign()).await.is_err());

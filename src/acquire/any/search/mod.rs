@@ -8,7 +8,6 @@
 
 use std::{
     cmp::Reverse,
-    convert::Infallible,
     future::{Future, pending},
     mem,
     sync::Arc,
@@ -457,7 +456,7 @@ async fn skip_waiter_during<T>(
     let Some(queue_guard) = queue_guard else { return future.await };
     let skip = async {
         queue_guard.set_skipped(true);
-        pending::<Infallible>().await
+        pending::<!>().await
     };
     let outcome = tokio::select! {
         // Poll `future` first, so that its attempt is in the registry before the next waiter picks a slot. That waiter

@@ -2,7 +2,7 @@
 //!
 //! After losing the lock, `lead` terminates the job and campaigns again.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use redlatch::{Election, Error, LockGuard, LockManager};
 use rustix::process::Signal;
@@ -118,7 +118,7 @@ async fn wait_until_elected(
 ) -> Result<Result<LockGuard, Signal>, Failure> {
     let progress = Progress::new(manager, vec![name.to_owned()], reporter);
     let mut campaign = pin!(campaign(election, name, reporter));
-    let mut reporting = pin!(progress.run(|_| None::<Infallible>));
+    let mut reporting = pin!(progress.run(|_| None::<!>));
     loop {
         select! {
             biased;

@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     fmt::{self, Display},
     iter,
     time::Duration,
@@ -57,11 +56,7 @@ async fn with_permits(names: &[String], manager: &LockManager) -> Vec<String> {
     keys.collect()
 }
 
-async fn watch_one(
-    key: &str,
-    manager: &LockManager,
-    options: &Options,
-) -> Result<Infallible, Failure> {
+async fn watch_one(key: &str, manager: &LockManager, options: &Options) -> Result<!, Failure> {
     let emit = |event: WatchEvent| output::print_report(&WatchLine { key, news: event }, options);
     // The election observer serves only to end the wait early when the lock is released. The holder comes from
     // `inspect`, because not every holder is an election leader.
