@@ -24,7 +24,10 @@ use super::{
     options::{RenewalCallback, RenewalConfig, RenewalMode},
 };
 use crate::{
-    rt::{clock::LeaseInstant, lock},
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     types::validity::ClockDrift,
 };
 
@@ -48,6 +51,7 @@ pub(crate) struct Schedule {
 #[derive(Debug)]
 struct ScheduleState {
     mode: RenewalMode,
+    started_at: Option<LeaseInstant>,
     renewal_timer: RenewalTimer,
     has_deadline_timer: bool,
     /// Whether the background task has begun a renewal that has no result yet.
@@ -56,6 +60,14 @@ struct ScheduleState {
     has_reached_max_hold: bool,
     /// Whether the latest healing has started on a caller's runtime, and no renewal has followed.
     caller_heals: bool,
+}
+
+impl ScheduleState {
+    fn turn_on(&mut self, mode: RenewalMode) {
+        if !mem::replace(&mut self.mode, mode).is_renewed() {
+            self.started_at = Some(clock::now());
+        }
+    }
 }
 
 /// The timers that the background task must create for a lock.
@@ -69,6 +81,7 @@ impl Schedule {
     pub(super) fn new(config: Option<Arc<RenewalConfig>>) -> Self {
         let state = ScheduleState {
             mode: config.as_ref().map_or(RenewalMode::Off, |config| config.initial_mode),
+            started_at: None,
             renewal_timer: RenewalTimer::Unset,
             has_deadline_timer: false,
             is_renewal_pending: false,
@@ -92,11 +105,16 @@ impl Schedule {
         lock(&self.state).mode
     }
 
+    /// When renewal was last turned on, unless it has been on since the lock was granted.
+    pub(crate) fn started_at(&self) -> Option<LeaseInstant> {
+        lock(&self.state).started_at
+    }
+
     /// Sets the renewal settings, unless there already are some, and turns renewal on if they say so.
     pub(crate) fn configure(&self, config: Arc<RenewalConfig>) {
         let mode = self.config.get_or_init(|| config).initial_mode;
         if mode.is_renewed() {
-            lock(&self.state).mode = mode;
+            lock(&self.state).turn_on(mode);
         }
     }
 
@@ -104,7 +122,7 @@ impl Schedule {
     pub(crate) fn start(&self, status: Status) {
         self.config.get_or_init(|| RenewalConfig::new().into());
         if status.loss().is_none() {
-            lock(&self.state).mode = RenewalMode::On;
+            lock(&self.state).turn_on(RenewalMode::On);
         }
     }
 

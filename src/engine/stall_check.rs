@@ -1,18 +1,27 @@
-//! Keeps locks renewed while the background task's runtime is *stalled* (blocked, busy or idle), or has shut down.
+//! Keeps locks renewed while the background task's runtime is *stalled* (blocked, busy or idle), has shut down, or delays
+//! renewals in any other way.
 //!
-//! While a manager has claims, and has had a renewed lock among them, a plain thread probes that runtime at intervals. The runtime
-//! is stalled if either probe has not finished by the next check:
+//! While a manager has claims, and has had a renewed lock among them, a plain thread checks it at intervals. The manager *moves*
+//! to its dedicated runtime, permanently, if the background task is gone, or if a renewed lock is about to expire, and its renewal
+//! is *overdue* or the runtime is stalled. The background, healing and subscriber tasks are dropped, as a shutdown would drop
+//! them, and restart there.
+//!
+//! A renewal is overdue once it has been due for [`MIN_OVERDUE`] without success. That covers causes which no probe detects, such
+//! as a task in the queue of a blocked worker, or a lookup behind the application's blocking jobs. It also covers an outage, where
+//! a move does not help, because the check cannot distinguish that from those causes.
+//!
+//! Two probes detect a stall earlier, which short TTLs need. The runtime is stalled if either has not finished by the next check:
 //!
 //! - **The background task is woken.** That alone keeps renewal going if the runtime has an idle worker, which tokio leaves parked
 //!   while a blocked worker was the last to poll timers and sockets.
 //! - **A new task waits for a timer.** Busy workers soon run a woken task, but poll timers and sockets only every 61 tasks.
 //!
-//! The manager *moves* to its dedicated runtime, permanently, if the task is gone, or if the runtime is stalled and a renewed lock
-//! is about to expire. The background, healing and subscriber tasks are dropped, as a shutdown would drop them, and restart there.
+//! About the move:
 //!
-//! - **A lock that is about to expire is not enough,** because an outage has that effect too, and a move would not help then.
-//! - **The move is late,** because it can fail calls in flight, and needs new connections. The server may refuse those, and the
+//! - **It is late,** because it can fail calls in flight, and needs new connections. The server may refuse those, and the
 //!   process may exit before they have carried a release. A short stall costs nothing without a move.
+//! - **It does not start while the background task is being polled,** as in a slow callback. The task could not leave before that
+//!   poll ends, and would then have no connections.
 //! - **The connections are retired, but their drivers are not dropped.** The tasks of redis-rs would outlive a driver, and
 //!   could still write an acquire whose undo nobody would send.
 
@@ -34,12 +43,14 @@ use tokio::{
 
 use super::Engine;
 use crate::{
-    claim::{
-        Claim,
-        lease::{Lease, Status},
-    },
+    claim::{Claim, lease::Lease, schedule::renewal_due_at},
     logging,
-    rt::{self, clock, lock},
+    rt::{
+        self,
+        clock::{self, LeaseInstant},
+        lock,
+        task_slot::Probe,
+    },
     targets,
 };
 
@@ -55,12 +66,23 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const MARGIN_DIVISOR: u32 = 3;
 /// Leaves time to connect if the TTL is short.
 const MIN_MARGIN: Duration = Duration::from_secs(1);
+/// A shorter delay of a renewal is left to the probes. After a brief outage, a lock with a short TTL has time for a renewal, but
+/// not for the connects of a move.
+const MIN_OVERDUE: Duration = Duration::from_secs(2);
+
+/// The logged causes of a move.
+const CAUSE_STALLED: &str = "the runtime is blocked, busy, idle or shut down";
+const CAUSE_OVERDUE: &str = "a renewal is overdue";
 
 /// The handle to the thread, which ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct StallCheck {
     regular_interval: Duration,
     intervals_tx: mpsc::Sender<Intervals>,
+    /// The earliest time at which an overdue renewal can cause a move. Checks before then do not scan the claims for one, because
+    /// that would cost an idle manager with many locks more than their renewals. A deadline that moves earlier, because a node
+    /// of a quorum has lost the key, counts only from that scan on.
+    next_scan_at: Option<LeaseInstant>,
 }
 
 /// The times between checks.
@@ -71,9 +93,9 @@ struct Intervals {
 }
 
 impl Intervals {
-    fn for_lease(lease: &Lease) -> Self {
+    fn for_lease(lease: &Lease, now: LeaseInstant) -> Self {
         let regular = (lease.renewal_ttl() / CHECKS_PER_TTL).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        let remaining = lease.valid_until() - clock::now();
+        let remaining = lease.valid_until() - now;
         Self { next: (remaining / FIRST_INTERVAL_DIVISOR).clamp(MIN_INTERVAL, regular), regular }
     }
 
@@ -116,12 +138,17 @@ impl Engine {
             return;
         }
         let Some(lease) = claim.lease() else { return };
-        let intervals = Intervals::for_lease(&lease);
-        match &mut *lock(&self.stall_check) {
+        let now = clock::now();
+        let intervals = Intervals::for_lease(&lease, now);
+        let mut check = lock(&self.stall_check);
+        match &mut *check {
             Some(check) => check.shorten_intervals(intervals),
             // A paused clock exists only on its runtime, so the tasks must stay there.
             None if !clock::is_real_time() => {}
             none => *none = StallCheck::start(Arc::downgrade(self), intervals),
+        }
+        if let Some(check) = &mut *check {
+            check.scan_by(about_to_expire_at(&lease).max(now + MIN_OVERDUE));
         }
     }
 
@@ -131,7 +158,11 @@ impl Engine {
     }
 
     /// Probes the background task's runtime, and moves the manager if necessary. Returns whether the thread must go on.
-    fn check_for_stall(self: &Arc<Self>, timer_probe: &mut TimerProbe) -> ControlFlow<()> {
+    fn check_for_stall(
+        self: &Arc<Self>,
+        timer_probe: &mut TimerProbe,
+        previous_check: LeaseInstant,
+    ) -> ControlFlow<()> {
         let mut check = lock(&self.stall_check);
         // Under the mutex, so that a new lock is either seen here, or finds no thread and starts another.
         if self.registry.is_idle() || self.registry.is_closed() {
@@ -145,22 +176,68 @@ impl Engine {
             return ControlFlow::Continue(());
         }
         let is_timer_late = runtime.is_some_and(|runtime| !timer_probe.probe(&runtime));
-        let must_move = self.task_slot().is_none_or(|task| {
-            (!task.probe() || is_timer_late)
-                && self.registry.open_claims().iter().any(|claim| is_about_to_expire(claim))
-        });
+        let Some(cause) = self.cause_to_move(is_timer_late, previous_check) else {
+            return ControlFlow::Continue(());
+        };
         // If the dedicated runtime cannot be started, the next check tries again.
-        if !must_move || self.settings.background.start_dedicated_thread().is_err() {
+        if self.settings.background.start_dedicated_thread().is_err() {
             return ControlFlow::Continue(());
         }
         self.quorum.retire_connections();
         self.settings.background.end_movable_tasks();
         self.move_task_to_dedicated_runtime();
-        logging::warn!(
-            target: targets::MANAGER,
-            "the runtime is blocked, busy, idle or shut down; background work continues on a dedicated thread"
-        );
+        logging::warn!(target: targets::MANAGER, cause, "background work continues on a dedicated thread");
         ControlFlow::Break(())
+    }
+
+    /// Probes the background task. Returns why the manager must move now, if it must.
+    fn cause_to_move(
+        &self,
+        is_timer_late: bool,
+        previous_check: LeaseInstant,
+    ) -> Option<&'static str> {
+        let Some(task) = self.task_slot() else { return Some(CAUSE_STALLED) };
+        match task.probe() {
+            Probe::Polling => None,
+            Probe::Polled if !is_timer_late => {
+                self.has_overdue_renewal(previous_check).then_some(CAUSE_OVERDUE)
+            }
+            Probe::Polled | Probe::NotPolled => {
+                self.has_lock_about_to_expire().then_some(CAUSE_STALLED)
+            }
+        }
+    }
+
+    fn has_lock_about_to_expire(&self) -> bool {
+        let (claims, now) = (self.registry.open_claims(), clock::now());
+        claims
+            .iter()
+            .filter_map(|claim| renewed_lease(claim, now))
+            .any(|lease| about_to_expire_at(&lease) <= now)
+    }
+
+    /// Whether a lock is about to expire and its renewal is overdue. That renewal must also have been due at the previous check,
+    /// so that it gets a chance after a pause of the whole process.
+    fn has_overdue_renewal(&self, previous_check: LeaseInstant) -> bool {
+        let now = clock::now();
+        // Cleared before the claims are read, so that a new lock is either among them, or sets the time again.
+        let take_if_due = |check: &mut StallCheck| check.next_scan_at.take_if(|at| *at <= now);
+        if lock(&self.stall_check).as_mut().and_then(take_if_due).is_none() {
+            return false;
+        }
+        let claims = self.registry.open_claims();
+        let renewals = claims.iter().filter_map(|claim| NextRenewal::of(claim, now));
+        let mut is_overdue = false;
+        let earliest = renewals
+            .inspect(|renewal| {
+                is_overdue |= renewal.move_at <= now && renewal.due_at <= previous_check
+            })
+            .map(|renewal| renewal.move_at)
+            .min();
+        if let (Some(at), Some(check)) = (earliest, &mut *lock(&self.stall_check)) {
+            check.scan_by(at);
+        }
+        is_overdue
     }
 }
 
@@ -170,15 +247,34 @@ fn has_test_clock(runtime: &Handle) -> bool {
     !clock::is_real_time()
 }
 
-/// Whether `claim` is a renewed lock that cannot wait any longer for its runtime.
-fn is_about_to_expire(claim: &Claim) -> bool {
-    let (Status::Held { valid_until }, Some(lease)) = (claim.status(), claim.lease()) else {
-        return false;
-    };
+/// The lease of `claim`, if it is a held lock that must be renewed again.
+fn renewed_lease(claim: &Claim, now: LeaseInstant) -> Option<Lease> {
+    let is_renewed = claim.schedule.mode().is_renewed() && !claim.schedule.has_reached_max_hold();
+    (is_renewed && claim.status_at(now).is_held()).then(|| claim.lease())?
+}
+
+/// From when on a renewed lock cannot wait any longer for its runtime.
+fn about_to_expire_at(lease: &Lease) -> LeaseInstant {
     let margin = (lease.renewal_ttl() / MARGIN_DIVISOR).max(MIN_MARGIN);
-    claim.schedule.mode().is_renewed()
-        && !claim.schedule.has_reached_max_hold()
-        && valid_until - clock::now() <= margin
+    lease.valid_until().checked_sub(margin).unwrap_or(lease.acquired_at)
+}
+
+/// The next renewal of a lock.
+struct NextRenewal {
+    /// Never before renewal was started.
+    due_at: LeaseInstant,
+    /// When the renewal is overdue and the lock is about to expire, unless the renewal has succeeded by then.
+    move_at: LeaseInstant,
+}
+
+impl NextRenewal {
+    fn of(claim: &Claim, now: LeaseInstant) -> Option<Self> {
+        let lease = renewed_lease(claim, now)?;
+        let due_at = renewal_due_at(claim, claim.schedule.config()?, now)?;
+        let due_at =
+            claim.schedule.started_at().map_or(due_at, |started_at| started_at.max(due_at));
+        Some(Self { due_at, move_at: about_to_expire_at(&lease).max(due_at + MIN_OVERDUE) })
+    }
 }
 
 impl StallCheck {
@@ -187,7 +283,11 @@ impl StallCheck {
         let (intervals_tx, intervals_rx) = mpsc::channel();
         let builder = thread::Builder::new().name("redlatch-check".to_owned());
         builder.spawn(move || run(&engine, intervals, &intervals_rx)).ok()?;
-        Some(Self { regular_interval: intervals.regular, intervals_tx })
+        Some(Self { regular_interval: intervals.regular, intervals_tx, next_scan_at: None })
+    }
+
+    fn scan_by(&mut self, at: LeaseInstant) {
+        self.next_scan_at = Some(self.next_scan_at.map_or(at, |next| next.min(at)));
     }
 
     fn shorten_intervals(&mut self, intervals: Intervals) {
@@ -203,15 +303,17 @@ fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Rec
     // A new interval counts from the last check, so that a series of them cannot postpone the next.
     let mut checked_at = Instant::now();
     let mut timer_probe = TimerProbe::default();
+    let mut previous_check = clock::now();
     loop {
         match intervals_rx.recv_timeout(intervals.next.saturating_sub(checked_at.elapsed())) {
             Ok(shorter) => intervals.shorten_to(shorter),
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
                 let Some(engine) = engine.upgrade() else { return };
-                if engine.check_for_stall(&mut timer_probe).is_break() {
+                if engine.check_for_stall(&mut timer_probe, previous_check).is_break() {
                     return;
                 }
+                previous_check = clock::now();
                 intervals.on_check();
                 checked_at = Instant::now();
             }
@@ -222,7 +324,7 @@ fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Rec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::LockManager;
+    use crate::{LockGuard, LockManager};
 
     #[test]
     fn short_first_interval_doubles_up_to_shortest_regular_one() {
@@ -250,7 +352,7 @@ mod tests {
     async fn first_interval_is_short_if_little_of_ttl_is_left() {
         let guard = LockManager::in_memory().lock("k").ttl(Duration::from_secs(30)).await.unwrap();
         sleep(guard.remaining().saturating_sub(Duration::from_millis(800))).await;
-        let intervals = Intervals::for_lease(&guard.claim().lease().unwrap());
+        let intervals = Intervals::for_lease(&guard.claim().lease().unwrap(), clock::now());
         assert_eq!((intervals.next.as_millis(), intervals.regular), (100, MAX_INTERVAL));
     }
 
@@ -263,7 +365,7 @@ mod tests {
             run(&Weak::new(), Intervals { next: hour, regular: hour }, &intervals_rx);
             ended_tx.send(()).unwrap();
         });
-        (StallCheck { regular_interval: hour, intervals_tx }, ended_rx)
+        (StallCheck { regular_interval: hour, intervals_tx, next_scan_at: None }, ended_rx)
     }
 
     #[test]
@@ -278,6 +380,73 @@ mod tests {
         let (mut check, ended_rx) = start_slow_check();
         check.shorten_intervals(Intervals { next: MIN_INTERVAL, regular: MIN_INTERVAL });
         ended_rx.recv_timeout(Duration::from_secs(30)).unwrap();
+    }
+
+    /// The stall check has no thread, so that the test makes each check.
+    async fn manager_with_unrenewed_lock(ttl: Duration) -> (LockManager, LockGuard) {
+        let manager = LockManager::in_memory();
+        let (intervals_tx, _) = mpsc::channel();
+        *lock(&manager.engine().stall_check) =
+            Some(StallCheck { regular_interval: MAX_INTERVAL, intervals_tx, next_scan_at: None });
+        let guard = manager.lock("k").ttl(ttl).await.unwrap();
+        (manager, guard)
+    }
+
+    fn start_without_timer(guard: &LockGuard) {
+        guard.claim().schedule.start(guard.claim().status());
+        guard.engine().ensure_stall_check(guard.claim());
+    }
+
+    /// Checks every 100 ms, and returns the time until a check finds a renewal overdue.
+    async fn time_until_overdue(manager: &LockManager) -> Duration {
+        let (started_at, mut previous_check) = (clock::now(), clock::now());
+        while !manager.engine().has_overdue_renewal(previous_check) {
+            previous_check = clock::now();
+            assert!(previous_check - started_at < Duration::from_mins(1), "never overdue");
+            sleep(Duration::from_millis(100)).await;
+        }
+        clock::now() - started_at
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewal_is_overdue_once_lock_is_about_to_expire() {
+        let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
+        start_without_timer(&guard);
+        assert_eq!(time_until_overdue(&manager).await.as_millis(), 19_700);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewal_is_overdue_two_seconds_after_late_start_despite_later_starts_and_scans() {
+        let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
+        sleep(Duration::from_secs(22)).await;
+        start_without_timer(&guard);
+        sleep(Duration::from_secs(1)).await;
+        start_without_timer(&guard);
+        lock(&manager.engine().stall_check).as_mut().unwrap().scan_by(clock::now());
+        assert_eq!(time_until_overdue(&manager).await.as_millis(), 1_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewal_that_became_due_during_pause_of_process_is_overdue_only_at_second_check() {
+        let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
+        start_without_timer(&guard);
+        let before_pause = clock::now();
+        sleep(Duration::from_secs(25)).await;
+        assert!(!manager.engine().has_overdue_renewal(before_pause));
+        assert!(manager.engine().has_overdue_renewal(clock::now()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scan_of_healthy_lock_postpones_next_one_until_lock_is_about_to_expire() {
+        let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
+        guard.start_renewal().unwrap();
+        sleep(Duration::from_secs(21)).await;
+        assert!(!manager.engine().has_overdue_renewal(clock::now()));
+        let next_scan_at = lock(&manager.engine().stall_check).as_ref().unwrap().next_scan_at;
+        assert_eq!(
+            next_scan_at.unwrap() + Duration::from_secs(10),
+            clock::now() + guard.remaining()
+        );
     }
 
     #[tokio::test]

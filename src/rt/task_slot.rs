@@ -31,16 +31,25 @@ enum SlotState {
 /// The future that polls a slot. Dropping it, as a runtime shutdown does, ends the slot.
 pub(crate) struct SlotTask(Arc<TaskSlot>);
 
+/// What a task has done since the previous probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Probe {
+    Polled,
+    NotPolled,
+    /// A poll is in progress, so the future cannot be dropped now.
+    Polling,
+}
+
 impl TaskSlot {
-    /// Wakes the task. Returns `false` if it has not been polled since the previous probe, and is not being polled now.
-    pub(crate) fn probe(&self) -> bool {
+    /// Wakes the task. The result describes the time before that.
+    pub(crate) fn probe(&self) -> Probe {
         let (waker, was_polled) = match &mut *lock(&self.0) {
             SlotState::Idle { waker, was_polled, .. } => (waker.clone(), mem::take(was_polled)),
-            SlotState::Polling => return true,
-            SlotState::Ended => return false,
+            SlotState::Polling => return Probe::Polling,
+            SlotState::Ended => return Probe::NotPolled,
         };
         waker.wake();
-        was_polled
+        if was_polled { Probe::Polled } else { Probe::NotPolled }
     }
 
     /// Drops the future: on this thread, or else at the end of the poll that is in progress.
@@ -116,12 +125,15 @@ mod tests {
     fn probe_fails_until_next_poll() {
         let mut task = SlotTask::new(pending());
         for _ in 0..2 {
-            assert_eq!([task.slot().probe(), task.slot().probe()], [true, false]);
+            assert_eq!(
+                [task.slot().probe(), task.slot().probe()],
+                [Probe::Polled, Probe::NotPolled]
+            );
             assert!((&mut task).now_or_never().is_none());
         }
         let slot = task.slot().clone();
         drop(task);
-        assert!(!slot.probe());
+        assert_eq!(slot.probe(), Probe::NotPolled);
     }
 
     #[test]
@@ -135,12 +147,12 @@ mod tests {
     }
 
     #[test]
-    fn task_in_poll_passes_probes_and_ends_after_that_poll() {
+    fn task_in_poll_is_reported_as_such_and_ends_after_that_poll() {
         let own_slot = Arc::new(OnceLock::<Arc<TaskSlot>>::new());
         let clone = own_slot.clone();
         let mut task = SlotTask::new(async move {
             let slot = clone.get().unwrap();
-            assert!(slot.probe() && slot.probe());
+            assert_eq!([slot.probe(), slot.probe()], [Probe::Polling; 2]);
             slot.end();
             pending::<()>().await;
         });

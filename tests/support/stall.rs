@@ -9,6 +9,7 @@ use redlatch::{LockGuard, LockManager, LockRequest, RenewalEvent};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::trace::Trace;
 use super::wait::{LONG_TTL, block_until, eventually, poll_times, secs, with_timeout};
 
 /// A manager moves about 4 s after the last renewal, which leaves a loaded machine over a second to connect.
@@ -42,6 +43,15 @@ impl RenewalThreads {
         block_until("a renewal is reported", || !self.is_empty());
         self.0.lock().unwrap().contains(DEDICATED_THREAD)
     }
+}
+
+/// The `cause` of each move that has been logged. The trace must be global.
+pub(crate) fn move_causes(trace: &Trace) -> Vec<String> {
+    let mut events = trace.events();
+    events.retain(|event| {
+        event.fields["message"].contains("background work continues on a dedicated thread")
+    });
+    events.iter().map(|event| event.fields.get("cause").cloned().unwrap_or_default()).collect()
 }
 
 pub(crate) fn renewed(manager: &LockManager, key: &str) -> LockRequest {

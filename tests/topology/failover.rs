@@ -8,6 +8,7 @@ use crate::cluster_fixture::{Cluster, replication_info, wait_until};
 use crate::contention::Contenders;
 use crate::notices::has_subscriber;
 use crate::sentinel_fixture::{MASTER_NAME, Sentinels, fixed_sentinel, role};
+use crate::support::stall::RenewalThreads;
 use crate::support::{
     Events, MAX_WAIT, Proxy, Server, Trace, eventually, millis, secs, with_timeout,
 };
@@ -60,6 +61,46 @@ async fn assert_survives_failover(
     assert!(guard.is_valid() && events.losses().is_empty(), "{:?}", events.all());
     with_timeout(guard.release()).await.unwrap();
     tokio::time::timeout(4 * MAX_WAIT, contenders.join_all()).await.expect("all waiters finish");
+}
+
+#[tokio::test]
+async fn lock_survives_cluster_failover_during_which_manager_moves() {
+    let cluster = Cluster::with_replicas(3);
+    cluster.configure("cluster-replica-no-failover", "yes");
+    let master = cluster.master_for("k");
+    let replica = cluster.replica_of(master);
+    let promote = || drop(replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]));
+    assert_survives_move_in_failover(cluster.node(), master, replica, promote).await;
+}
+
+#[tokio::test]
+async fn lock_survives_sentinel_failover_during_which_manager_moves() {
+    let fixture = Sentinels::start();
+    for sentinel in &fixture.sentinels {
+        sentinel.command(&["SENTINEL", "SET", MASTER_NAME, "down-after-milliseconds", "600000"]);
+    }
+    let [master, replica] = &fixture.servers;
+    assert_survives_move_in_failover(fixture.node(), master, replica, || fixture.fail_over()).await;
+}
+
+/// Kills the master, and calls `promote` only once the overdue renewal has moved the manager.
+async fn assert_survives_move_in_failover(
+    node: Node,
+    master: &Server,
+    replica: &Server,
+    promote: impl FnOnce(),
+) {
+    let (ttl, threads) = (secs(39), RenewalThreads::default());
+    let manager = LockManager::single(node).renewed_ttl(ttl).build().unwrap();
+    let guard = with_timeout(threads.record(manager.lock("k")).acquire()).await.unwrap();
+    wait_until("the lock is replicated", || replica_has_key(replica, "k"));
+    master.kill();
+    eventually("checks have found the lock about to expire", async || guard.remaining() < secs(11))
+        .await;
+    promote();
+    eventually("the lock is renewed", async || guard.remaining() > ttl / 2).await;
+    eventually("a renewal is reported after the move", async || threads.includes_dedicated()).await;
+    with_timeout(guard.release()).await.unwrap();
 }
 
 #[tokio::test]

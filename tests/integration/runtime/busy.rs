@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::thread;
 
-use redlatch::{LockManager, Node};
+use redlatch::{LockManager, LockRequest, Node};
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
@@ -13,11 +13,16 @@ use super::runtimes::threaded;
 use crate::support::stall::{
     RenewalThreads, STALL_TTL, block_past_deadline, block_until_next_renewal, renewed,
 };
-use crate::support::{Fixture, eventually, millis, pool_node, secs, test_node};
+use crate::support::{Fixture, millis, pool_node, secs, test_node};
 
 /// Has the default node timeout, which a late runtime exceeds.
 fn manager(node: Node) -> LockManager {
     LockManager::single(node).build().unwrap()
+}
+
+/// This lock would expire before its renewal counts as overdue.
+fn kept_only_by_probes(manager: &LockManager) -> LockRequest {
+    manager.lock("k").ttl(STALL_TTL).auto_renew_every(STALL_TTL * 3 / 4)
 }
 
 /// The workers soon run a woken task. But they poll timers and sockets only every 61 tasks, which takes longer than the TTL.
@@ -27,7 +32,7 @@ fn lock_outlives_workers_that_always_have_another_task() {
     // tokio tunes itself to this interval once it has measured slow tasks.
     let runtime = builder.worker_threads(2).global_queue_interval(2).enable_all().build().unwrap();
     let manager = manager(test_node(fixture.servers()[0].url()));
-    let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
+    let guard = runtime.block_on(kept_only_by_probes(&manager).acquire()).unwrap();
     let job = runtime.spawn(async {
         let permits = Arc::new(Semaphore::new(4));
         while let Ok(permit) = permits.clone().acquire_owned().await {
@@ -77,16 +82,21 @@ async fn lock_on_pool_outlives_blocking_steps_between_yields() {
     job.await.unwrap();
 }
 
-#[tokio::test]
-async fn outage_on_healthy_runtime_does_not_move_manager() {
-    let (fixture, threads) = (Fixture::with_servers(1), RenewalThreads::default());
-    let (server, ttl) = (&fixture.servers()[0], 3 * STALL_TTL);
-    let request = renewed(&manager(test_node(server.url())), "k").ttl(ttl);
-    let guard = threads.record(request).await.unwrap();
-    server.pause();
-    eventually("checks have found the lock about to expire", async || guard.remaining() < ttl / 4)
-        .await;
-    server.resume();
-    eventually("the lock is renewed", async || guard.remaining() > ttl / 2).await;
-    assert!(!threads.includes_dedicated());
+/// A release that fails at once wakes the background task into the LIFO slot of a worker that then blocks. The timer probe runs
+/// on the other worker.
+#[cfg(feature = "test-util")]
+#[test]
+fn lock_outlives_background_task_in_lifo_slot_of_blocked_worker() {
+    let (runtime, (node, faults)) = (threaded(), Node::in_memory_with_faults());
+    let manager =
+        LockManager::quorum([node, Node::in_memory(), Node::in_memory()]).build().unwrap();
+    let job = runtime.spawn(async move {
+        let kept = kept_only_by_probes(&manager).await.unwrap();
+        let dropped = manager.lock("dropped").ttl(secs(600)).await.unwrap();
+        sleep(millis(200)).await; // until the background task is idle
+        faults.down();
+        drop(dropped);
+        block_past_deadline(|| kept.valid_until());
+    });
+    runtime.block_on(job).unwrap();
 }

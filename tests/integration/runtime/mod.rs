@@ -10,6 +10,7 @@ mod dedicated;
 mod drop_order;
 mod drops;
 mod idle_runtime;
+mod overdue;
 mod plain_threads;
 mod runtimes;
 mod stack;

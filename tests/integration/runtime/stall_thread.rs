@@ -8,7 +8,7 @@ use tokio::time::{pause, sleep};
 
 use super::runtimes::{runtime, threaded};
 use crate::support::shared_process::{in_own_process, thread_count};
-use crate::support::stall::{STALL_TTL, block_until_next_renewal, renewed};
+use crate::support::stall::{STALL_TTL, block_until_next_renewal, move_causes, renewed};
 use crate::support::{Fixture, LONG_TTL, Trace, block_until, eventually, millis, secs};
 
 const CHECK_THREAD: &str = "redlatch-check";
@@ -87,7 +87,7 @@ fn move_is_logged_once_and_leaves_only_dedicated_thread() {
         events.retain(|event| ["INFO", "WARN", "ERROR"].contains(&&*event.level));
         let [event] = &events[..] else { panic!("one event: {events:?}") };
         assert_eq!(event.level, "WARN");
-        assert!(event.fields["message"].contains("dedicated thread"), "{event:?}");
+        assert_eq!(move_causes(&trace), ["the runtime is blocked, busy, idle or shut down"]);
 
         drop((guard, second, manager));
         let has_ended = async || thread_count("redlatch") == 0;
