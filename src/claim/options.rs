@@ -36,7 +36,7 @@ pub(crate) enum Origin {
 pub(crate) enum RenewalMode {
     /// Renewal was never started.
     Off,
-    /// The lock is renewed, as far as `max_hold` allows.
+    /// The lock is renewed, as far as `max_hold` and `progress_timeout` allow.
     On,
     /// Like `On`, but only because neither the request nor the manager has a `ttl`.
     Implied,
@@ -61,6 +61,8 @@ pub(crate) struct RenewalConfig {
     pub(crate) every: Option<Duration>,
     /// The limit on how long renewals keep the lock, counted from its acquisition.
     pub(crate) max_hold: Option<Duration>,
+    /// The lock is renewed only if the last report of progress is at most this old.
+    pub(crate) progress_timeout: Option<Duration>,
     pub(crate) on_event: Option<RenewalCallback>,
     /// The latest time for the first renewal. Used so that the locks of a `LockSet` are renewed together.
     pub(crate) first_due: Option<LeaseInstant>,
@@ -78,6 +80,7 @@ impl RenewalConfig {
             initial_mode: RenewalMode::On,
             every: None,
             max_hold: None,
+            progress_timeout: None,
             on_event: None,
             first_due: None,
             jitter: random::unit(),
@@ -125,10 +128,11 @@ pub(crate) fn max_interval(ttl: Duration, validity: Duration) -> Duration {
 
 impl fmt::Debug for RenewalConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { every, max_hold, .. } = self;
+        let Self { every, max_hold, progress_timeout, .. } = self;
         f.debug_struct("Renewal")
             .field("every", every)
             .field("max_hold", max_hold)
+            .field("progress_timeout", progress_timeout)
             .finish_non_exhaustive()
     }
 }

@@ -4,13 +4,16 @@
 //! exactly one renewal timer while it is renewed, so both sides record their steps here, under one mutex:
 //!
 //! ```text
-//! Unset ──request_renewal_timer──▶ Requested ──take_missing_timers──▶ Set ──unschedule_if_stopped──▶ Unset
+//! Unset ──request_renewal_timer──▶ Requested ──take_missing_timers──▶ Set ──unschedule_unless_renewed──▶ Unset
 //! ```
 //!
 //! Stopping only changes the mode. The task discards the timer when it fires, so a start before then reuses it, and a
 //! start after that requests a new one. A new background task has no timers, so it begins with `reset_timers`.
 //!
-//! The timer for the deadline stays after a stop, so that the loss is still reported.
+//! Renewal is *paused* while the last report of progress is older than the lock's `progress_timeout`. That is computed from the
+//! time, so it holds even while the task does not run. The timer is discarded as after a stop, and a report acts as the start.
+//!
+//! The timer for the deadline stays after a stop or pause, so that the loss is still reported.
 
 use std::{
     mem,
@@ -52,6 +55,8 @@ pub(crate) struct Schedule {
 struct ScheduleState {
     mode: RenewalMode,
     started_at: Option<LeaseInstant>,
+    /// When progress was last reported. Only recorded for a lock with a `progress_timeout`.
+    progress_at: Option<LeaseInstant>,
     renewal_timer: RenewalTimer,
     has_deadline_timer: bool,
     /// Whether the background task has begun a renewal that has no result yet.
@@ -70,6 +75,13 @@ impl ScheduleState {
     }
 }
 
+/// Why a renewal that is due is not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unscheduled {
+    Stopped,
+    Paused,
+}
+
 /// The timers that the background task must create for a lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissingTimers {
@@ -82,6 +94,7 @@ impl Schedule {
         let state = ScheduleState {
             mode: config.as_ref().map_or(RenewalMode::Off, |config| config.initial_mode),
             started_at: None,
+            progress_at: None,
             renewal_timer: RenewalTimer::Unset,
             has_deadline_timer: false,
             is_renewal_pending: false,
@@ -105,7 +118,7 @@ impl Schedule {
         lock(&self.state).mode
     }
 
-    /// When renewal was last turned on, unless it has been on since the lock was granted.
+    /// When renewal was last turned on or resumed, unless it has been on since the lock was granted.
     pub(crate) fn started_at(&self) -> Option<LeaseInstant> {
         lock(&self.state).started_at
     }
@@ -140,6 +153,35 @@ impl Schedule {
         if state.mode == RenewalMode::Implied {
             state.mode = RenewalMode::EndedByExtend;
         }
+    }
+
+    pub(crate) fn progress_timeout(&self) -> Option<Duration> {
+        self.config()?.progress_timeout
+    }
+
+    /// Records a report of progress. Returns whether it ends a pause, so that the caller must schedule renewal again.
+    pub(crate) fn on_progress(&self, now: LeaseInstant) -> bool {
+        let mut state = lock(&self.state);
+        let was_paused = self.is_paused(&state, now);
+        if was_paused {
+            state.started_at = Some(now);
+        }
+        state.progress_at = state.progress_at.max(Some(now));
+        // The task may have discarded the timer since the caller read the clock.
+        was_paused || state.mode.is_renewed() && state.renewal_timer == RenewalTimer::Unset
+    }
+
+    /// Whether renewal is paused at `at`, according to the last report.
+    pub(crate) fn is_paused_at(&self, at: LeaseInstant) -> bool {
+        self.is_paused(&lock(&self.state), at)
+    }
+
+    fn is_paused(&self, state: &ScheduleState, at: LeaseInstant) -> bool {
+        let (Some(timeout), Some(progress_at)) = (self.progress_timeout(), state.progress_at)
+        else {
+            return false;
+        };
+        state.mode.is_renewed() && !state.has_reached_max_hold && at - progress_at > timeout
     }
 
     /// Returns the mode if the caller must pass the claim to the background task: the lock is renewed, and its timer is
@@ -181,15 +223,19 @@ impl Schedule {
         MissingTimers { renewal: renewal_timer != RenewalTimer::Set, deadline: !had_deadline_timer }
     }
 
-    /// Called when a renewal is due. Returns `true` if renewal is stopped, and the timer must therefore be discarded.
-    pub(crate) fn unschedule_if_stopped(&self) -> bool {
+    /// Called when a renewal is due. Returns why the timer must be discarded instead, if it must.
+    pub(crate) fn unschedule_unless_renewed(&self, now: LeaseInstant) -> Option<Unscheduled> {
         let mut state = lock(&self.state);
-        let is_stopped = !state.mode.is_renewed();
-        if is_stopped {
-            state.renewal_timer = RenewalTimer::Unset;
-            state.is_renewal_pending = false;
-        }
-        is_stopped
+        let cause = if !state.mode.is_renewed() {
+            Unscheduled::Stopped
+        } else if self.is_paused(&state, now) {
+            Unscheduled::Paused
+        } else {
+            return None;
+        };
+        state.renewal_timer = RenewalTimer::Unset;
+        state.is_renewal_pending = false;
+        Some(cause)
     }
 
     /// Records that the timers of a held or lost lock ended with the previous background task. Returns whether the

@@ -73,7 +73,7 @@ impl Election {
         Self { engine, name, options }
     }
 
-    setters!(holder retry on_renewal label);
+    setters!(holder retry on_renewal progress_timeout label);
 
     /// Sets the TTL of the leader's lock. It limits how long a crashed leader blocks others, and how long a leader that
     /// cannot reach Redis may continue. Default: 15 seconds, or the manager's [restart

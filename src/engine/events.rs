@@ -22,6 +22,8 @@ const CAUSE_STOPPED: &str = "its renewal was stopped by `stop_renewal`";
 /// The logged cause if a lock expired after an extend had ended its implied renewal.
 const CAUSE_EXTENDED: &str =
     "its implied renewal was ended by `extend`, and it was not extended in time";
+/// The logged cause if a lock expired while its renewal was paused.
+const CAUSE_PAUSED: &str = "no progress was reported within its `progress_timeout`";
 /// The logged cause if a lock expired while its renewal was pending.
 const CAUSE_TIMED_OUT: &str = "its renewal was not answered in time";
 /// The logged cause if a lock expired before its renewal began.
@@ -49,6 +51,19 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
     let valid_until = clock::to_tokio(deadline);
     logging::debug!(target: targets::LOCK, key = claim.key(), "max_hold reached; renewal stops");
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
+}
+
+/// Warns that a renewal was due, but is not sent until progress is reported.
+pub(super) fn warn_paused(claim: &Claim, remaining: Duration) {
+    logging::warn!(
+        target: targets::LOCK,
+        parent: &claim.reports.span(),
+        key = claim.key(),
+        label = claim.label,
+        progress_timeout = claim.schedule.progress_timeout().map(tracing::field::debug),
+        ?remaining,
+        "no progress within `progress_timeout`; renewal pauses until the next `report_progress`"
+    );
 }
 
 /// Logs a loss and emits [`RenewalEvent::Lost`], each at most once per lock. Once the guard has ended, it has decided whether
@@ -92,6 +107,9 @@ pub(super) fn log_loss_on_drop(claim: &Claim) -> bool {
         }
         (LossReason::Expired, RenewalMode::Stopped) => CAUSE_STOPPED,
         (LossReason::Expired, RenewalMode::EndedByExtend) => CAUSE_EXTENDED,
+        (LossReason::Expired, _) if was_paused_at_deadline(claim) => {
+            "look for work that hangs, call `report_progress` more often, or raise `progress_timeout`"
+        }
         (LossReason::Expired, RenewalMode::On | RenewalMode::Implied) => {
             "renewal did not keep it: check for an outage, a paused process or `max_hold`"
         }
@@ -151,6 +169,8 @@ fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
         CAUSE_STOPPED
     } else if mode == RenewalMode::EndedByExtend && !has_reached_max_hold {
         CAUSE_EXTENDED
+    } else if was_paused_at_deadline(claim) {
+        CAUSE_PAUSED
     } else if let Some(last_failure) = claim.reports.last_renewal_failure() {
         return Some(last_failure.into_error(claim.key()).to_string());
     } else if mode == RenewalMode::Off || has_reached_max_hold {
@@ -161,6 +181,11 @@ fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
         CAUSE_TASK_STALLED
     };
     Some(cause.to_owned())
+}
+
+/// Reports after a loss are ignored, so the time at which the loss is logged would make every lock appear paused.
+fn was_paused_at_deadline(claim: &Claim) -> bool {
+    claim.lease().is_some_and(|lease| claim.schedule.is_paused_at(lease.valid_until()))
 }
 
 /// Warns that the release is not confirmed, at most once per claim.

@@ -30,7 +30,7 @@ use crate::{
     claim::{Claim, Progress, options::RenewalMode},
     error::{Error, LossReason, Result},
     node::Node,
-    rt::background::is_in_task,
+    rt::{background::is_in_task, clock},
     types::{
         key::{FencingConfig, Key},
         settings::Settings,
@@ -53,6 +53,15 @@ pub(crate) struct Engine {
     /// The handle to the background task, and the runtimes that the task can move to.
     runtimes: Mutex<Runtimes>,
     stall_check: Mutex<Option<StallCheck>>,
+}
+
+/// When the background task sets a lock's timers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Timers {
+    /// The first renewal of a new lock is not due for a while.
+    DeferredIfImplied,
+    /// A renewal that resumes after a pause is already due.
+    AtOnce,
 }
 
 impl Engine {
@@ -127,15 +136,35 @@ impl Engine {
         extend::check_held(claim)
     }
 
-    /// Hands a lock to the background task, which renews it and reports its loss. Does nothing if renewal is not
-    /// on, or if the task already renews the lock.
+    /// Hands a lock that was just acquired, or whose renewal was just started, to the background task, which renews it and
+    /// reports its loss. This counts as a report of progress. Otherwise it does nothing if renewal is not on, or if the task
+    /// already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
+        if claim.schedule.progress_timeout().is_some() {
+            claim.schedule.on_progress(clock::now());
+        }
+        self.request_timers(claim, Timers::DeferredIfImplied);
+    }
+
+    /// Restarts the `progress_timeout` of a held lock, and resumes its renewal if that is paused.
+    pub(crate) fn report_progress(self: &Arc<Self>, claim: &Arc<Claim>) {
+        if claim.schedule.progress_timeout().is_none() {
+            return;
+        }
+        let now = clock::now();
+        if claim.status_at(now).is_held() && claim.schedule.on_progress(now) {
+            self.request_timers(claim, Timers::AtOnce);
+        }
+    }
+
+    fn request_timers(self: &Arc<Self>, claim: &Arc<Claim>, timers: Timers) {
         // Not only with a new timer: a task that is just starting may have requested the timer first.
         if claim.schedule.mode().is_renewed() {
             self.ensure_stall_check(claim);
         }
         let Some(mode) = claim.schedule.request_renewal_timer() else { return };
-        let (is_woken, is_task_running) = if mode == RenewalMode::Implied {
+        let is_deferred = mode == RenewalMode::Implied && timers == Timers::DeferredIfImplied;
+        let (is_woken, is_task_running) = if is_deferred {
             (self.registry.defer_timers(claim), self.is_task_running())
         } else {
             (true, self.send_to_task(claim))

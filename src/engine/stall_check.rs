@@ -226,18 +226,14 @@ impl Engine {
             return false;
         }
         let claims = self.registry.open_claims();
-        let renewals = claims.iter().filter_map(|claim| NextRenewal::of(claim, now));
-        let mut is_overdue = false;
-        let earliest = renewals
-            .inspect(|renewal| {
-                is_overdue |= renewal.move_at <= now && renewal.due_at <= previous_check
-            })
-            .map(|renewal| renewal.move_at)
-            .min();
-        if let (Some(at), Some(check)) = (earliest, &mut *lock(&self.stall_check)) {
-            check.scan_by(at);
+        let renewals: Vec<_> =
+            claims.iter().filter_map(|claim| NextRenewal::of(claim, now)).collect();
+        if let Some(earliest) = renewals.iter().map(|renewal| renewal.move_at).min()
+            && let Some(check) = &mut *lock(&self.stall_check)
+        {
+            check.scan_by(earliest);
         }
-        is_overdue
+        renewals.iter().any(|renewal| renewal.move_at <= now && renewal.due_at <= previous_check)
     }
 }
 
@@ -247,9 +243,12 @@ fn has_test_clock(runtime: &Handle) -> bool {
     !clock::is_real_time()
 }
 
-/// The lease of `claim`, if it is a held lock that must be renewed again.
+/// The lease of `claim`, if it is a held lock that must be renewed again. The report that ends a pause calls
+/// [`Engine::ensure_stall_check`], so a scan can skip a paused lock.
 fn renewed_lease(claim: &Claim, now: LeaseInstant) -> Option<Lease> {
-    let is_renewed = claim.schedule.mode().is_renewed() && !claim.schedule.has_reached_max_hold();
+    let is_renewed = claim.schedule.mode().is_renewed()
+        && !claim.schedule.has_reached_max_hold()
+        && !claim.schedule.is_paused_at(now);
     (is_renewed && claim.status_at(now).is_held()).then(|| claim.lease())?
 }
 

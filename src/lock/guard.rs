@@ -267,11 +267,13 @@ impl LockGuard {
     }
 
     /// Starts renewing the lock in the background, as [`auto_renew`](crate::LockRequest::auto_renew) does. If the
-    /// lock is already renewed, the only effect is that [`extend`](Self::extend) no longer ends an implied renewal.
+    /// lock is already renewed, this only [reports progress](Self::report_progress), and [`extend`](Self::extend) no longer ends
+    /// an implied renewal.
     ///
     /// The interval counts from the last acquire, extend or renewal, so an overdue renewal is sent at once. The
     /// request's [`auto_renew_every`](crate::LockRequest::auto_renew_every),
-    /// [`on_renewal`](crate::LockRequest::on_renewal) and [`max_hold`](crate::LockRequest::max_hold) apply. A guard
+    /// [`on_renewal`](crate::LockRequest::on_renewal), [`max_hold`](crate::LockRequest::max_hold) and
+    /// [`progress_timeout`](crate::LockRequest::progress_timeout) apply. A guard
     /// from [`adopt`](crate::LockManager::adopt) has no request: it is renewed every third of its TTL, without a limit.
     ///
     /// `max_hold` still counts from the acquisition. Once it is reached, this method returns `Ok` for as long as the
@@ -324,6 +326,18 @@ impl LockGuard {
     /// ```
     pub fn stop_renewal(&self) {
         self.claim().schedule.stop(self.claim().status());
+    }
+
+    /// Reports that the work is advancing. This restarts the [`progress_timeout`](crate::LockRequest::progress_timeout), and
+    /// resumes a renewal that has paused because of it. Without that option, or on a lost lock, it does nothing.
+    ///
+    /// A report does not undo [`stop_renewal`](Self::stop_renewal), the end of an implied renewal by [`extend`](Self::extend), or
+    /// [`max_hold`](crate::LockRequest::max_hold).
+    ///
+    /// This method never waits, sends nothing itself, and works on any thread. It is cheap enough to call for each item.
+    #[doc(alias("heartbeat", "max_poll_interval"))]
+    pub fn report_progress(&self) {
+        self.engine().report_progress(self.claim());
     }
 
     /// Returns a future that resolves with the reason once the lock is no longer yours.
@@ -396,8 +410,8 @@ impl LockGuard {
     ///
     /// Extends and renewals postpone the future. With renewal, the TTL must be at least twice `early`, and the
     /// interval at most the default, a third of the TTL.
-    /// The future then completes only if renewals keep failing or have [stopped](crate::LockRequest::max_hold). It completes at
-    /// once if less than `early` is left, or if the lock is lost.
+    /// The future then completes only if renewals keep failing, or have [stopped](crate::LockRequest::max_hold) or
+    /// [paused](crate::LockRequest::progress_timeout). It completes at once if less than `early` is left, or if the lock is lost.
     ///
     /// # Cancel safety
     ///

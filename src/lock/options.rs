@@ -77,6 +77,7 @@ impl Options {
         let mut options = Self { auto_renew: false, min_hold: Duration::ZERO, ..self.clone() };
         options.renewed_ttl = None;
         options.renewal.max_hold = None;
+        options.renewal.progress_timeout = None;
         options.renewal.on_event = None;
         options
     }
@@ -95,6 +96,7 @@ impl Options {
         };
         let is_needed = renewal.initial_mode.is_renewed()
             || renewal.max_hold.is_some()
+            || renewal.progress_timeout.is_some()
             || renewal.on_event.is_some();
         is_needed.then(|| renewal.into())
     }
@@ -115,6 +117,9 @@ impl Options {
         self.check_owner()?;
         if let Some(interval) = self.renewal.every {
             self.check_interval(interval, settings)?;
+        }
+        if self.renewal.progress_timeout == Some(Duration::ZERO) {
+            return Err(Error::config("`progress_timeout` must be more than zero"));
         }
         let ttl = self.ttl;
         let max_hold = self.renewal.max_hold;

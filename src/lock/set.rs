@@ -223,6 +223,12 @@ impl LockSet {
         self.guards.iter().for_each(LockGuard::stop_renewal);
     }
 
+    /// Reports progress for all the locks: see [`LockGuard::report_progress`].
+    #[doc(alias("heartbeat", "max_poll_interval"))]
+    pub fn report_progress(&self) {
+        self.guards.iter().for_each(LockGuard::report_progress);
+    }
+
     /// Returns a future that resolves with the reason as soon as any of the locks is lost: see [`LockGuard::lost`].
     ///
     /// # Cancel safety

@@ -6,7 +6,7 @@ macro_rules! setters {
     () => {
         setters!(
             ttl wait_timeout retry holder unfenced auto_renew auto_renew_every on_renewal max_hold min_hold
-            label
+            progress_timeout label
         );
     };
     ($($name:ident)+) => { $(setters!(@$name);)+ };
@@ -267,6 +267,36 @@ macro_rules! setters {
                 self.options.ttl = if max_hold.as_nanos() < ttl.as_nanos() { max_hold } else { ttl };
             }
             self.options.renewal.max_hold = Some(max_hold);
+            self
+        }
+    };
+    (@progress_timeout) => {
+        /// Renews the lock only while the last [`report_progress`](crate::LockGuard::report_progress) is at most `timeout`
+        /// old, so that [a holder that hangs](crate::guide::using#how-long-to-hold) loses it. Default: off.
+        ///
+        /// The acquisition counts as a report (with `lock_all`, that of the last lock), and so does
+        /// [`start_renewal`](crate::LockGuard::start_renewal). This option does not turn renewal on, and does not limit an
+        /// explicit [`extend`](crate::LockGuard::extend).
+        ///
+        /// If `timeout` is zero, acquiring fails with [`Error::Config`](crate::Error::Config).
+        ///
+        /// ```
+        /// # use std::time::Duration;
+        /// # use redlatch::{LockManager, LossReason};
+        /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> redlatch::Result<()> {
+        /// let manager = LockManager::in_memory();
+        /// let guard = manager.lock("import").progress_timeout(Duration::from_mins(1)).await?;
+        /// for _page in 0..100 {
+        ///     tokio::time::sleep(Duration::from_secs(50)).await; // the work
+        ///     guard.report_progress();
+        /// }
+        /// assert!(guard.is_valid());
+        /// assert_eq!(guard.lost().await, LossReason::Expired); // within a minute plus the TTL
+        /// # Ok(()) }
+        /// ```
+        #[doc(alias("heartbeat", "max_poll_interval"))]
+        pub const fn progress_timeout(mut self, timeout: std::time::Duration) -> Self {
+            self.options.renewal.progress_timeout = Some(timeout);
             self
         }
     };

@@ -26,7 +26,7 @@ const BUILDER_SETTERS: [fn(LockManagerBuilder, Duration) -> LockManagerBuilder; 
 /// Applies each duration setter of a request in turn, and acquires twice: a free lock, and then a held one.
 macro_rules! try_each_setter {
     ($manager:ident => $request:expr, $duration:expr) => {
-        try_each_setter!($manager => $request, $duration; ttl wait_timeout auto_renew_every max_hold min_hold)
+        try_each_setter!($manager => $request, $duration; ttl wait_timeout auto_renew_every max_hold min_hold progress_timeout)
     };
     ($manager:ident => $request:expr, $duration:expr; $($setter:ident)+) => {$(
         let $manager = LockManager::in_memory();

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    events::{emit, emit_failed, emit_lost, emit_stopped},
+    events::{emit, emit_failed, emit_lost, emit_stopped, warn_paused},
     heal,
     quorum::Quorum,
     registry::Registry,
@@ -30,7 +30,7 @@ use crate::{
         command::{Command, TouchMode},
         lease::{Lease, Status},
         reports::final_warning_at,
-        schedule::{Extension, next_extension, renewal_due_at},
+        schedule::{Extension, Unscheduled, next_extension, renewal_due_at},
         wait::Condition,
     },
     connection::established::WriteMode,
@@ -229,9 +229,14 @@ impl Scheduler {
             match claim.status_at(now) {
                 Status::Attempt | Status::Withdrawn { .. } => {}
                 Status::Lost(_) => emit_lost(&claim),
-                // The failures would be out of date at the next start.
-                Status::Held { .. } if claim.schedule.unschedule_if_stopped() => {
+                Status::Held { valid_until }
+                    if let Some(cause) = claim.schedule.unschedule_unless_renewed(now) =>
+                {
+                    // The failures would be out of date at the next start.
                     claim.reports.clear_renewal_failures();
+                    if cause == Unscheduled::Paused {
+                        warn_paused(&claim, valid_until - now);
+                    }
                 }
                 Status::Held { valid_until } => match next_extension(&claim, now) {
                     Some(extension) => {

@@ -12,4 +12,6 @@ mod loss;
 mod loss_reports;
 mod loss_signal;
 #[cfg(feature = "test-util")]
+mod progress;
+#[cfg(feature = "test-util")]
 mod start_stop;

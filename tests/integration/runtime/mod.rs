@@ -12,6 +12,7 @@ mod drops;
 mod idle_runtime;
 mod overdue;
 mod plain_threads;
+mod progress;
 mod runtimes;
 mod stack;
 mod stall;
