@@ -169,6 +169,11 @@ fn progress_renewed_lock_survives_outage_after_short_extend() {
 }
 
 #[test]
+fn progress_lock_is_kept_while_reporting_and_gone_after_hang() {
+    simulate(Kind::Progress(Scenario::HungHolder));
+}
+
+#[test]
 fn progress_race_has_winner_on_healthy_nodes() {
     simulate(Kind::Progress(Scenario::Race));
 }

@@ -1,6 +1,7 @@
 //! Schedules that check progress: a held lock is kept ([`survival`]), a free lock is granted ([`winner`]), a waiter is
 //! served in time ([`waiting`], [`waiting_readers`]) and in [`order`], an ended lock is removed ([`cleanup`]), no call
-//! reports a false outage ([`availability`]), and a real one leaves nothing behind ([`recovery`]).
+//! reports a false outage ([`availability`]), a real one leaves nothing behind ([`recovery`]), and a holder that hangs loses its
+//! lock ([`hung_holder`]).
 //!
 //! A library that lost or refused every lock would pass the safety checks. Progress is possible only under conditions,
 //! so these schedules have no random faults: each module lists its conditions and injects only faults that meet them.
@@ -12,6 +13,7 @@
 mod availability;
 mod cleanup;
 mod deployment;
+mod hung_holder;
 mod observations;
 mod order;
 mod recovery;
@@ -40,6 +42,8 @@ pub(super) enum Scenario {
     RollingRestart,
     /// A renewed lock is extended by less than its TTL, and later a majority fails briefly.
     ShortExtend,
+    /// A holder with a `progress_timeout` reports, sometimes late, and then hangs.
+    HungHolder,
     /// Several processes request a free lock at once, without waiting.
     Race,
     /// Like `Race`, while a minority is down or hung.
@@ -73,10 +77,11 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 18] = [
+    pub(super) const ALL: [Self; 19] = [
         Self::FailedMinority,
         Self::RollingRestart,
         Self::ShortExtend,
+        Self::HungHolder,
         Self::Race,
         Self::RaceWithFailedMinority,
         Self::RaceAtRivalLimit,
@@ -111,6 +116,7 @@ pub(super) async fn run(scenario: Scenario, sim: Arc<Sim>) {
         Scenario::FailedMinority => survival::fail_minority(sim).await,
         Scenario::RollingRestart => survival::restart_in_turn(sim).await,
         Scenario::ShortExtend => survival::fail_majority_after_short_extend(sim).await,
+        Scenario::HungHolder => hung_holder::report_and_hang(sim).await,
         Scenario::Race => winner::race_on_healthy_nodes(sim).await,
         Scenario::RaceWithFailedMinority => winner::race_with_failed_minority(sim).await,
         Scenario::RaceAtRivalLimit => winner::race_at_rival_limit(sim).await,

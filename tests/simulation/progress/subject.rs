@@ -65,6 +65,7 @@ pub(super) struct Request {
     pub(super) subject: Subject,
     pub(super) ttl: Duration,
     pub(super) upkeep: Upkeep,
+    pub(super) progress_timeout: Option<Duration>,
 }
 
 /// The keys of all subjects.
@@ -123,11 +124,20 @@ impl Subject {
     }
 }
 
+macro_rules! with_progress_timeout {
+    ($request:expr, $settings:expr) => {
+        match $settings.progress_timeout {
+            Some(timeout) => $request.progress_timeout(timeout),
+            None => $request,
+        }
+    };
+}
+
 /// Applies the settings to a request of any type and sends it. The request types share no trait.
 macro_rules! send {
     ($request:expr, $settings:expr, $wait:expr) => {{
         let ttl = ($settings.upkeep != Upkeep::Implied).then_some($settings.ttl);
-        let request = with_ttl!($request, ttl);
+        let request = with_progress_timeout!(with_ttl!($request, ttl), $settings);
         let request =
             if $settings.upkeep == Upkeep::AutoRenew { request.auto_renew() } else { request };
         match $wait {
@@ -176,7 +186,9 @@ impl Request {
                     Wait::Forever => Duration::MAX,
                     Wait::Retries { count, delay } => delay * count + SETTLE_TIME,
                 };
-                let campaign = Box::pin(manager.election(ELECTION).ttl(self.ttl).campaign());
+                let election =
+                    with_progress_timeout!(manager.election(ELECTION).ttl(self.ttl), self);
+                let campaign = Box::pin(election.campaign());
                 return timeout(wait, campaign).await.into_iter().collect();
             }
             Subject::ChosenOwner => {

@@ -20,6 +20,7 @@
 //! 5. **A lock with a chosen owner needs a second without a failure after its grant,** unless no node's counter is
 //!    above its token. A higher counter may come from a rival's failed attempt, or from a later holder after another
 //!    guard released the lock. Only a majority that still has the lock can rule out the second case.
+//! 6. **A holder with a `progress_timeout` reports within it.** [`hung_holder`](super::hung_holder) covers longer gaps.
 //!
 //! A renewed lock also survives the failure of a majority for a third of the request's TTL, if the nodes keep their
 //! data. An earlier, shorter `extend` does not change that.
@@ -132,7 +133,12 @@ pub(super) async fn restart_in_turn(sim: Arc<Sim>) {
 pub(super) async fn fail_majority_after_short_extend(sim: Arc<Sim>) {
     let rng = &sim.rng;
     let upkeep = *rng.pick(&[Upkeep::AutoRenew, Upkeep::StartRenewal]);
-    let request = Request { subject: Subject::draw(&sim), ttl: rng.millis(6_000..9_000), upkeep };
+    let request = Request {
+        subject: Subject::draw(&sim),
+        ttl: rng.millis(6_000..9_000),
+        upkeep,
+        progress_timeout: draw_progress_timeout(&sim),
+    };
     let contest = Contest::new(sim.clone(), request, None).await;
     let Some((holder, guard)) = contest.start().await else { return };
     let (deployment, short_ttl) = (&contest.deployment, rng.millis(500..1_500));
@@ -160,7 +166,11 @@ fn draw_request(sim: &Sim, default_ttl: Duration) -> Request {
         _ => *sim.rng.pick(&[Upkeep::AutoRenew, Upkeep::StartRenewal, Upkeep::Extend]),
     };
     let ttl = if upkeep == Upkeep::Implied { default_ttl } else { draw_ttl(sim) };
-    Request { subject, ttl, upkeep }
+    Request { subject, ttl, upkeep, progress_timeout: draw_progress_timeout(sim) }
+}
+
+fn draw_progress_timeout(sim: &Sim) -> Option<Duration> {
+    sim.rng.chance(40).then(|| sim.rng.millis(300..8_000))
 }
 
 fn draw_ttl(sim: &Sim) -> Duration {
@@ -226,7 +236,7 @@ impl Contest {
 
     /// Renews or extends the lock, and fails the schedule when it is lost.
     async fn keep(&self, host: &Host, guard: Arc<LockGuard>) {
-        let Request { ttl, upkeep, .. } = self.request;
+        let Request { ttl, upkeep, progress_timeout, .. } = self.request;
         lock(&self.guards).push((host.index, guard.clone()));
         if upkeep == Upkeep::StartRenewal {
             guard.start_renewal().expect("the lock has just been granted");
@@ -242,10 +252,18 @@ impl Contest {
                 }
             }
         };
+        let report_in_time = async {
+            let Some(timeout) = progress_timeout else { return std::future::pending().await };
+            loop {
+                sleep(timeout * percent(&self.deployment.sim).clamp(20, 99) / 100).await;
+                guard.report_progress();
+            }
+        };
         let cause = tokio::select! {
             biased;
             reason = guard.lost() => reason.to_string(),
             error = extend_in_time => error,
+            never = report_in_time => never,
         };
         let (name, key, request) = (&host.process.name, guard.key(), self.request);
         self.deployment

@@ -153,7 +153,7 @@ impl Waiting {
         sim.trace.log("plan", format_args!("{subject:?}"));
         let deployment = Deployment::start(sim, |builder| builder.node_timeout(NODE_TIMEOUT)).await;
         let latency = deployment.move_hosts(far, distance_ms);
-        let request = Request { subject, ttl: TTL, upkeep: Upkeep::Extend };
+        let request = Request { subject, ttl: TTL, upkeep: Upkeep::Extend, progress_timeout: None };
         Self { deployment, request, latency }
     }
 

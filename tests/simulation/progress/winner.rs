@@ -152,7 +152,7 @@ impl Racing {
 
     async fn race(&self, subject: Subject, wait: Wait) {
         let Deployment { sim, hosts, .. } = &self.deployment;
-        let request = Request { subject, ttl: TTL, upkeep: Upkeep::Extend };
+        let request = Request { subject, ttl: TTL, upkeep: Upkeep::Extend, progress_timeout: None };
         while subject.keys().iter().any(|key| self.refusing_nodes(key, Role::Writer) > 0) {
             sleep(SETTLE_TIME).await;
         }
