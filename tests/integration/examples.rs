@@ -39,6 +39,7 @@ examples! {
     worker: &["works on page 2", "stops: its guard gave it up"];
     cancellation: &["is cancelled: it expired before it was extended", "3 of 3 workers have stopped"];
     leader: &["leads in term", "has a late write of term", ": 0 rows", "by replica 2"];
+    partitions: &["c joins    a, b and c have [2, 2, 2]", "a hangs    a, b and c have [0, 3, 3]", "[0, 0, 6]"];
     pool: &["under reports#", "8 reports are done"];
     shared_lock: &["3 jobs hold the lock together", "migrates to schema 2", "job 4      works with schema 2"];
     blocking: &["step 3 is done, the lock is valid", "locks left unreleased: 0"];
