@@ -39,6 +39,7 @@ mod descendants;
 mod doctor;
 mod doctor_cluster;
 mod exit_codes;
+mod forgotten_key;
 mod inherited;
 mod inspect;
 mod isolation;

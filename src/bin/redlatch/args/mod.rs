@@ -1,5 +1,6 @@
 //! The command line definition. Doc comments on the clap types and their fields are the `--help` texts.
 
+mod forgotten_key;
 mod job;
 
 use std::{num::NonZeroUsize, path::PathBuf, slice, time::Duration};

@@ -72,6 +72,7 @@ fn load_config(cli: &mut Cli, reporter: &Reporter) -> Result<(LockManager, Login
     }
     config::warn_long_node_timeout(&cli.options, reporter);
     cli.task.keys().iter().try_for_each(|key| config::check_name("the name", key))?;
+    cli.task.check_forgotten_key()?;
     let login = cli.options.access.load_login()?;
     let manager = config::build_manager(cli, &login)?;
     if let Some(lost) = &cli.options.lost_prefix {
