@@ -5,7 +5,8 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::process::{Running, redlatch, run_on};
+use crate::isolation::isolated_command;
+use crate::process::{Running, redlatch, run, run_on};
 use crate::support::{Server, millis, secs, with_timeout};
 use crate::workdir::WorkDir;
 
@@ -69,6 +70,33 @@ async fn list_applies_limit_and_strips_key_prefix() {
     assert_eq!(list_json(&[]).await.len(), 1_000);
     assert_eq!(list_json(&["--limit", "5000"]).await.len(), 1_200);
     assert_eq!(list_json(&["7"]).await[0]["key"], "7");
+}
+
+#[tokio::test]
+async fn list_hint_for_pattern_with_backslash_works_in_shell() {
+    let servers = [Server::start()];
+    let (job, share) = (r"job:App\Jobs\Send:42", r"\\files\it's $HOME");
+    for key in [job, share] {
+        assert!(servers[0].foreign_lock(key, &"0".repeat(32), secs(600)));
+    }
+    for (pattern, key, needs_doubling) in [
+        (job, job, true),
+        (r"job:App\", job, true),
+        (r"job:App\*", job, true),
+        (r"*\Jobs\Send:4?", job, true),
+        (share, share, true),
+        (r"job:App\\Jobs", job, false),
+    ] {
+        let ended = run_on(&servers, &["list", pattern]).await;
+        assert_eq!(ended.out.contains("a backslash must be doubled"), needs_doubling, "{ended:?}");
+        let (_, hint) = ended.assert_code(0).out.split_once(" write ").unwrap();
+        let mut shell = isolated_command("/bin/sh");
+        shell.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
+        shell.args(["-c", &format!("redlatch list {hint}")]);
+        run(shell).await.assert_code(0).assert_stdout(&format!("{key}  held by "));
+    }
+    run_on(&servers, &["list", r"a\[1\]"]).await.assert_stdout(" is held\n");
+    run_on(&[], &["list", "--help"]).await.assert_stdout("backslash");
 }
 
 #[tokio::test]

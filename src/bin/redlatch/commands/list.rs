@@ -84,13 +84,22 @@ fn no_locks_message(pattern: &str) -> String {
         return "no lock is held".to_owned();
     }
     let message = format!("no lock matching {} is held", printable(pattern));
-    if pattern.contains(['*', '?', '[']) {
-        return message;
+    // A backslash before a bracket is probably meant as an escape.
+    let has_single_backslash =
+        pattern.replace(r"\\", "").split('\\').skip(1).any(|rest| !rest.starts_with(['[', ']']));
+    let (message, pattern) = if has_single_backslash {
+        (message + "; a backslash must be doubled", pattern.replace('\\', r"\\"))
+    } else {
+        (message, pattern.to_owned())
+    };
+    if !pattern.contains(['*', '?', '[']) {
+        let prefix = shell_argument(&format!("{pattern}*"), "PREFIX");
+        format!("{message}; to match a prefix, write {prefix}")
+    } else if has_single_backslash {
+        format!("{message}: write {}", shell_argument(&pattern, "PATTERN"))
+    } else {
+        message
     }
-    format!(
-        "{message}; to match a prefix, write {}",
-        shell_argument(&format!("{pattern}*"), "PREFIX")
-    )
 }
 
 /// A lock in the list.
