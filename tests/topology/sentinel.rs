@@ -106,6 +106,21 @@ async fn sentinel_auth_uses_own_or_master_credentials() {
 }
 
 #[tokio::test]
+async fn denied_role_check_names_permission_that_helps() {
+    for (args, permission) in [(&[][..], "role"), (&["--rename-command", "ROLE", ""], "info")] {
+        let master = Server::start_with(args);
+        let sentinel = fixed_sentinel(&master, 0);
+        master.create_user("ann", "right", &["~*", "&*", "+@all", "-@dangerous"]);
+        let url = format!("redis-sentinel://ann:right@{}/{MASTER_NAME}", sentinel.name());
+        let message = immediate_error(Node::open(&url).unwrap()).await;
+        assert!(message.contains(&format!("to run the '{permission}' command")), "{message}");
+        master.command(&["ACL", "SETUSER", "ann", &format!("+{permission}")]);
+        let manager = LockManager::single(url).node_timeout(secs(10)).build().unwrap();
+        with_timeout(manager.lock("k").acquire()).await.unwrap().release().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn unknown_master_name_fails_immediately() {
     let fixture = Sentinels::start();
     let message =

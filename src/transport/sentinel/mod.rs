@@ -348,7 +348,14 @@ async fn verify_master(server: &mut RawConnection) -> Result<(), Failure> {
         Ok(_) => false,
         // `ROLE` may be forbidden by an ACL, or not be supported.
         Err(error) if error.code().is_some() => {
-            let info = server.query(cmd("INFO").arg("replication")).await?;
+            let info =
+                match server.query(cmd("INFO").arg("replication")).await.map_err(Failure::from) {
+                    // Report the denial of `ROLE`, which is the narrower permission to grant.
+                    Err(failure) if failure.is_permanent() && error.code() == Some("NOPERM") => {
+                        return Err(error.into());
+                    }
+                    info => info?,
+                };
             let info: String = from_redis_value(info).map_err(RedisError::from)?;
             info.lines().any(|line| line.trim_end() == "role:master")
         }
