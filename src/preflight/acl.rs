@@ -82,6 +82,18 @@ pub(super) fn turn_finding(input: &EvaluationInput, node: Option<&str>) -> Findi
     ACL_TURNS.finding(node, problem).with_advice(advice)
 }
 
+/// The advice for a node that failed with `message`, if that is the denial of a command that connecting needs. The text is
+/// matched, because redis-rs drops the error code for `SELECT` and for clusters.
+pub(super) fn denied_connect_advice(message: &str) -> Option<String> {
+    let message = message.to_ascii_lowercase();
+    if message.contains("no permissions to run the 'role'") {
+        return Some(grant_advice(&["ROLE"], None));
+    }
+    let advice = "grant the permission in the error with ACL SETUSER on each server and replica, or on each Sentinel if a \
+                  Sentinel denies it";
+    message.contains("no permissions to").then(|| advice.to_owned())
+}
+
 /// Returns a note for each node that is too old for the ACL check. These are not findings, as nothing needs fixing.
 pub(super) fn notes(input: &EvaluationInput) -> Vec<String> {
     let note_for = |node: &NodeReport| {

@@ -1,6 +1,7 @@
 //! `redlatch doctor`.
 
 use crate::process::run_on;
+use crate::sentinel_fixture::{MASTER_NAME, fixed_sentinel};
 use crate::support::Server;
 
 #[tokio::test]
@@ -57,6 +58,27 @@ async fn doctor_reports_missing_acl_permissions() {
     let ended = run_on(&[], &["--nodes", &url, "doctor"]).await;
     ended.assert_code(78).assert_stdout("[rights]").assert_stdout("evalsha");
     assert!(!ended.out.contains("hunter2"), "{ended:?}");
+}
+
+#[tokio::test]
+async fn doctor_advises_role_if_master_behind_sentinel_denies_it() {
+    let master = Server::start();
+    let sentinel = fixed_sentinel(&master, 0);
+    master.create_user("tool", "hunter2", &["~*", "&*", "+@all", "-role", "-info"]);
+    let url = format!("redis-sentinel://tool:hunter2@{}/{MASTER_NAME}", sentinel.name());
+    let ended = run_on(&[], &["--nodes", &url, "doctor"]).await;
+    ended.assert_code(69).assert_stdout("'role'").assert_stdout("ACL SETUSER: +role\n");
+    assert!(!ended.out.contains("can reach it") && !ended.out.contains("hunter2"), "{ended:?}");
+    master.command(&["ACL", "SETUSER", "tool", "+role"]);
+    run_on(&[], &["--nodes", &url, "doctor"]).await.assert_code(0);
+}
+
+#[tokio::test]
+async fn doctor_advises_permission_if_connect_is_denied() {
+    let server = Server::start();
+    let url = server.create_user("tool", "hunter2", &["~*", "&*", "+@all", "-select"]);
+    let ended = run_on(&[], &["--nodes", &format!("{url}/3"), "doctor"]).await;
+    ended.assert_code(69).assert_stdout("'select'").assert_stdout("what to do: grant ");
 }
 
 #[tokio::test]
