@@ -99,7 +99,10 @@ async fn update_report(State(app): State<App>, Path(id): Path<u32>) -> Response 
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()), // outage or lost lock
     };
     eprintln!("report {id}: {cause}");
-    (status, retry_after).into_response()
+    match status {
+        StatusCode::SERVICE_UNAVAILABLE => (status, retry_after).into_response(),
+        _ => status.into_response(),
+    }
 }
 
 /// Returns the number of rows written, which is 0 if the row has a higher token.
@@ -150,9 +153,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn database_error_gets_500() {
+    async fn database_error_gets_500_without_retry_after() {
         let app = App::new(LockManager::in_memory()).unwrap();
         app.db.lock().unwrap().execute("DROP TABLE reports", []).unwrap();
-        assert_eq!(update(&app).await, StatusCode::INTERNAL_SERVER_ERROR);
+        let response = update_report(State(app), Path(42)).await;
+        assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(response.headers().get(RETRY_AFTER), None);
     }
 }
