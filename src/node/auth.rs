@@ -14,8 +14,10 @@ use crate::transport::{
 };
 
 impl Node {
-    /// Sets the user and password, in place of those in the URL. On a Sentinel node, they apply to the master, not to
-    /// the Sentinels. An empty user name selects the default user.
+    /// Sets the user and password, in place of those in the URL. An empty user name selects the default user.
+    ///
+    /// On a Sentinel node, they apply to the master. They are also sent to a Sentinel that requires a login, unless its URL
+    /// has one of its own.
     ///
     /// Pools and in-memory nodes do not support this: building a manager on them then fails with
     /// [`Error::Config`](crate::Error::Config).
@@ -39,8 +41,8 @@ impl Node {
 
     /// Calls `provider` to get the user and password for each new connection, and again before they expire if they [are
     /// valid for a limited time](Credentials::valid_for). Use it for the tokens of managed services, and for passwords
-    /// that change. On a Sentinel node, the credentials apply to the master. The URL's password is ignored. Its user
-    /// applies if the provider returns an empty user name.
+    /// that change. On a Sentinel node, the credentials are used like those of [`with_password`](Self::with_password).
+    /// The URL's password is ignored. Its user applies if the provider returns an empty user name.
     ///
     /// An open connection re-authenticates while it is in use. The provider should return within 5 seconds; after that,
     /// the next attempt to connect calls it again instead of waiting for the earlier call. While a new connection waits
