@@ -23,6 +23,7 @@ macro_rules! link_definitions {
             "[cluster addresses]: crate::guide::cluster_and_sentinel#addresses-of-the-servers\n",
             "[cluster keys]: crate::guide::cluster_and_sentinel#keys-and-traffic\n",
             "[command]: crate::guide::cli\n",
+            "[command passwords]: crate::guide::cli#passwords\n",
             "[command run]: crate::guide::cli#run\n",
             "[compatibility]: crate::guide::compatibility\n",
             "[conditions]: crate::guide::proofs#conditions-of-promises-10-to-13\n",
