@@ -252,7 +252,7 @@ fn renewed_lease(claim: &Claim, now: LeaseInstant) -> Option<Lease> {
     (is_renewed && claim.status_at(now).is_held()).then(|| claim.lease())?
 }
 
-/// From when on a renewed lock cannot wait any longer for its runtime.
+/// The time from which a renewed lock cannot wait any longer for its runtime.
 fn about_to_expire_at(lease: &Lease) -> LeaseInstant {
     let margin = (lease.renewal_ttl() / MARGIN_DIVISOR).max(MIN_MARGIN);
     lease.valid_until().checked_sub(margin).unwrap_or(lease.acquired_at)
@@ -323,7 +323,7 @@ fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Rec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LockGuard, LockManager};
+    use crate::{LockGuard, LockManager, claim::options::RenewalConfig};
 
     #[test]
     fn short_first_interval_doubles_up_to_shortest_regular_one() {
@@ -412,6 +412,19 @@ mod tests {
         let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
         start_without_timer(&guard);
         assert_eq!(time_until_overdue(&manager).await.as_millis(), 19_700);
+    }
+
+    /// The renewal is due after 21.6 to 24 s, when the lock is already about to expire.
+    #[tokio::test(start_paused = true)]
+    async fn renewal_with_long_interval_is_overdue_two_seconds_after_it_was_due() {
+        let (manager, guard) = manager_with_unrenewed_lock(Duration::from_secs(30)).await;
+        let mut config = RenewalConfig::new();
+        config.every = Some(Duration::from_secs(24));
+        let due_in = renewal_due_at(guard.claim(), &config, clock::now()).unwrap() - clock::now();
+        guard.claim().schedule.configure(config.into());
+        start_without_timer(&guard);
+        let delay = time_until_overdue(&manager).await.saturating_sub(due_in);
+        assert!((2_000..=2_100).contains(&delay.as_millis()), "{delay:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use std::thread;
 
 use redlatch::{LockManager, LockRequest, Node};
 use tokio::runtime::Builder;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ fn lock_outlives_workers_that_always_have_another_task() {
     // tokio tunes itself to this interval once it has measured slow tasks.
     let runtime = builder.worker_threads(2).global_queue_interval(2).enable_all().build().unwrap();
     let manager = manager(test_node(fixture.servers()[0].url()));
-    let guard = runtime.block_on(kept_only_by_probes(&manager).acquire()).unwrap();
+    let guard = runtime.block_on(renewed(&manager, "k").acquire()).unwrap();
     let job = runtime.spawn(async {
         let permits = Arc::new(Semaphore::new(4));
         while let Ok(permit) = permits.clone().acquire_owned().await {
@@ -44,6 +44,23 @@ fn lock_outlives_workers_that_always_have_another_task() {
     });
     block_past_deadline(|| guard.valid_until());
     job.abort();
+}
+
+/// Only the timer probe fails: the runtime runs every woken task within milliseconds, but never polls its timers.
+#[test]
+fn lock_outlives_runtime_that_never_polls_timers() {
+    let runtime =
+        Builder::new_current_thread().event_interval(u32::MAX).enable_all().build().unwrap();
+    let guard = runtime.block_on(kept_only_by_probes(&LockManager::in_memory()).acquire()).unwrap();
+    let (deadline, (items_tx, mut items_rx)) = (guard.valid_until(), mpsc::channel(1));
+    runtime.spawn(async move {
+        while Instant::now() <= deadline && items_tx.send(()).await.is_ok() {
+            thread::sleep(millis(1));
+        }
+    });
+    let consumer = runtime.spawn(async move { while items_rx.recv().await.is_some() {} });
+    runtime.block_on(consumer).unwrap();
+    assert!(guard.is_valid());
 }
 
 /// The drop spawns a health check, behind which all later commands wait.

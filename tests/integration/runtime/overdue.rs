@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use redlatch::{LockManager, RenewalEvent};
 use tokio::runtime::Builder;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::runtimes::{runtime, threaded};
 use crate::support::shared_process::in_own_process;
@@ -14,6 +15,8 @@ use crate::support::stall::{RenewalThreads, STALL_TTL, block_past_deadline, move
 use crate::support::{
     Fixture, MAX_WAIT, Proxy, Trace, block_until, eventually, millis, pool_node, secs, test_node,
 };
+
+const OVERDUE: &str = "a renewal is overdue";
 
 /// The drop spawns a health check, behind which all later commands wait. The other worker never runs out of work, so it does
 /// not steal that task.
@@ -63,7 +66,7 @@ fn lock_on_pool_outlives_reconnect_behind_full_blocking_pool() {
         runtime.spawn_blocking(move || done_rx.recv());
         proxy.disconnect_all();
         block_past_deadline(|| guard.valid_until());
-        assert_eq!(move_causes(&trace), ["a renewal is overdue"]);
+        assert_eq!(move_causes(&trace), [OVERDUE]);
     });
 }
 
@@ -103,39 +106,62 @@ fn manager_does_not_move_while_callback_blocks_background_task() {
     });
 }
 
-/// The reply arrives more than two checks after the start. The other lock causes a scan of the claims meanwhile.
-#[tokio::test]
-async fn late_start_renewal_does_not_move_manager() {
-    let (fixture, threads) = (Fixture::with_servers(1), RenewalThreads::default());
-    fixture.preload_scripts().await;
-    let (proxies, builder) = fixture.proxied();
-    let manager = builder.build().unwrap();
-    let guard = threads.record(manager.lock("k").ttl(3 * STALL_TTL)).await.unwrap();
-    eventually("the lock will soon be about to expire", async || guard.remaining() < secs(7)).await;
-    let other = manager.lock("other").ttl(secs(4)).auto_renew().await.unwrap();
-    let scan_at = other.valid_until() - secs(4) / 3;
-    other.forget();
-    eventually("a scan is almost due", async || Instant::now() + millis(100) > scan_at).await;
-    proxies[0].delay_replies(millis(1_200));
-    guard.start_renewal().unwrap();
-    eventually("the renewal is reported", async || !threads.is_empty()).await;
-    assert!(guard.is_valid() && !threads.includes_dedicated());
+/// Longer than two intervals between checks.
+const BRIEF_DELAY: Duration = millis(1_200);
+
+/// Runs `test`, which returns the time for which a renewal was due. On a loaded machine, the runtime can stall, and that time
+/// can approach the 2 s after which a move is correct.
+fn assert_renewal_is_not_overdue(test: impl AsyncFnOnce(&LockManager, &Proxy) -> Duration) {
+    in_own_process(|| {
+        let (trace, fixture) = (Trace::start_global(), Fixture::with_servers(1));
+        let (proxies, builder) = fixture.proxied();
+        let due_for = runtime().block_on(async {
+            fixture.preload_scripts().await;
+            test(&builder.build().unwrap(), &proxies[0]).await
+        });
+        let is_overdue = move_causes(&trace) == [OVERDUE];
+        assert!(!is_overdue || due_for > millis(1_600), "moved within {due_for:?}");
+    });
+}
+
+/// The other lock causes a scan of the claims while the renewal is in flight.
+#[test]
+fn late_start_renewal_does_not_move_manager() {
+    assert_renewal_is_not_overdue(async |manager, proxy| {
+        let guard = manager.lock("k").ttl(3 * STALL_TTL).await.unwrap();
+        eventually("most of the TTL has passed", async || guard.remaining() < secs(7)).await;
+        let other = manager.lock("other").ttl(secs(4)).auto_renew().await.unwrap();
+        let scan_at = other.valid_until() - secs(4) / 3;
+        other.forget();
+        sleep_until(scan_at - millis(100)).await;
+        proxy.delay_replies(BRIEF_DELAY);
+        let started = Instant::now();
+        guard.start_renewal().unwrap();
+        eventually("the lock is renewed", async || guard.remaining() > 2 * STALL_TTL).await;
+        started.elapsed()
+    });
 }
 
 /// The lock is already about to expire when its renewal is due.
-#[tokio::test]
-async fn brief_outage_does_not_move_manager() {
-    let (fixture, threads) = (Fixture::with_servers(1), RenewalThreads::default());
-    fixture.preload_scripts().await;
-    let (proxies, builder) = fixture.proxied();
-    let request = builder.build().unwrap().lock("k").ttl(3 * STALL_TTL).auto_renew_every(secs(14));
-    let guard = threads.record(request).await.unwrap();
-    proxies[0].hold_requests();
-    eventually("the renewal has begun", async || proxies[0].held_requests() > 0).await;
-    sleep(millis(1_200)).await; // more than two checks
-    proxies[0].heal();
-    eventually("the lock is renewed", async || guard.remaining() > 2 * STALL_TTL).await;
-    assert!(!threads.includes_dedicated());
+#[test]
+fn brief_outage_does_not_move_manager() {
+    assert_renewal_is_not_overdue(async |manager, proxy| {
+        let guard = manager.lock("k").ttl(3 * STALL_TTL).auto_renew_every(secs(14)).await.unwrap();
+        proxy.hold_requests();
+        let mut not_due_at = Instant::now();
+        eventually("the renewal has begun", async || {
+            let has_begun = proxy.held_requests() > 0;
+            if !has_begun {
+                not_due_at = Instant::now();
+            }
+            has_begun
+        })
+        .await;
+        sleep(BRIEF_DELAY).await;
+        proxy.heal();
+        eventually("the lock is renewed", async || guard.remaining() > 2 * STALL_TTL).await;
+        not_due_at.elapsed()
+    });
 }
 
 #[tokio::test]
