@@ -212,7 +212,8 @@ macro_rules! setters {
         /// Sets a callback for renewals, failed renewals and the loss of the lock. Default: none.
         ///
         /// The callback is called only for locks that are or were [renewed](crate::guide::using#renewal). It runs on the manager's
-        /// background task, so it should return quickly. A panic in it is caught and logged. Not every failed renewal is reported:
+        /// background task, so it should return quickly, and [must not use `block_in_place`](crate::guide::configuration#runtimes).
+        /// A panic in it is caught and logged. Not every failed renewal is reported:
         /// see [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///

@@ -48,7 +48,7 @@ impl Node {
     /// the next attempt to connect calls it again instead of waiting for the earlier call. While a new connection waits
     /// for the provider, calls to the node fail, and `acquire` keeps trying. If the provider returns an error or panics,
     /// the node counts as temporarily unreachable. The node's error includes the cause, but not the text of a panic. For a
-    /// cluster, the provider is called twice for each server.
+    /// cluster, the provider is called twice for each server. It [must not use `block_in_place`](crate::guide::configuration#runtimes).
     ///
     /// A refresh for an open connection is retried if it fails, or takes longer than 5 seconds or a tenth of the credentials'
     /// lifetime, whichever is more. Each timeout in a row doubles that limit.
