@@ -160,15 +160,16 @@ impl Schedule {
     }
 
     /// Records a report of progress. Returns whether it ends a pause, so that the caller must schedule renewal again.
-    pub(crate) fn on_progress(&self, now: LeaseInstant) -> bool {
+    pub(crate) fn on_progress(&self) -> bool {
         let mut state = lock(&self.state);
+        // Read after locking, so that this finds every pause that the task or the stall check has found.
+        let now = clock::now();
         let was_paused = self.is_paused(&state, now);
         if was_paused {
             state.started_at = Some(now);
         }
-        state.progress_at = state.progress_at.max(Some(now));
-        // The task may have discarded the timer since the caller read the clock.
-        was_paused || state.mode.is_renewed() && state.renewal_timer == RenewalTimer::Unset
+        state.progress_at = Some(now);
+        was_paused
     }
 
     /// Whether renewal is paused at `at`, according to the last report.

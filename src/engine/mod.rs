@@ -30,7 +30,7 @@ use crate::{
     claim::{Claim, Progress, options::RenewalMode},
     error::{Error, LossReason, Result},
     node::Node,
-    rt::{background::is_in_task, clock},
+    rt::background::is_in_task,
     types::{
         key::{FencingConfig, Key},
         settings::Settings,
@@ -141,18 +141,17 @@ impl Engine {
     /// already renews the lock.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         if claim.schedule.progress_timeout().is_some() {
-            claim.schedule.on_progress(clock::now());
+            claim.schedule.on_progress();
         }
         self.request_timers(claim, Timers::DeferredIfImplied);
     }
 
     /// Restarts the `progress_timeout` of a held lock, and resumes its renewal if that is paused.
     pub(crate) fn report_progress(self: &Arc<Self>, claim: &Arc<Claim>) {
-        if claim.schedule.progress_timeout().is_none() {
-            return;
-        }
-        let now = clock::now();
-        if claim.status_at(now).is_held() && claim.schedule.on_progress(now) {
+        if claim.schedule.progress_timeout().is_some()
+            && claim.status().is_held()
+            && claim.schedule.on_progress()
+        {
             self.request_timers(claim, Timers::AtOnce);
         }
     }
