@@ -53,8 +53,10 @@ pub(super) fn emit_stopped(claim: &Claim, deadline: LeaseInstant) {
     emit(claim, || RenewalEvent::Stopped { key: claim.key().to_owned(), valid_until });
 }
 
-/// Warns that a renewal was due, but is not sent until progress is reported.
+/// Warns that a renewal was due, but is not sent until progress is reported. If the previous one has failed, the work may
+/// be waiting for the same outage, so the warning includes that error.
 pub(super) fn warn_paused(claim: &Claim, remaining: Duration) {
+    let error = claim.reports.last_renewal_failure().map(|failure| failure.into_error(claim.key()));
     logging::warn!(
         target: targets::LOCK,
         parent: &claim.reports.span(),
@@ -62,6 +64,7 @@ pub(super) fn warn_paused(claim: &Claim, remaining: Duration) {
         label = claim.label,
         progress_timeout = claim.schedule.progress_timeout().map(tracing::field::debug),
         ?remaining,
+        error = error.map(tracing::field::display),
         "no progress within `progress_timeout`; renewal pauses until the next `report_progress`"
     );
 }

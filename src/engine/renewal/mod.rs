@@ -232,11 +232,11 @@ impl Scheduler {
                 Status::Held { valid_until }
                     if let Some(cause) = claim.schedule.unschedule_unless_renewed(now) =>
                 {
-                    // The failures would be out of date at the next start.
-                    claim.reports.clear_renewal_failures();
                     if cause == Unscheduled::Paused {
                         warn_paused(&claim, valid_until - now);
                     }
+                    // The failures would be out of date at the next start.
+                    claim.reports.clear_renewal_failures();
                 }
                 Status::Held { valid_until } => match next_extension(&claim, now) {
                     Some(extension) => {

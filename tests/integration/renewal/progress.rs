@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use redlatch::{Error, Faults, LockGuard, LockManager, LockSet, LossReason, Node};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, advance, sleep, timeout};
 
 use super::start_stop::{expiry, warnings};
 use crate::support::{Events, Trace, millis, secs};
@@ -160,15 +160,29 @@ async fn drop_after_unnoticed_loss_advises_on_option() {
     assert_eq!(warnings(&trace), [expected]);
 }
 
+/// The loss is logged long after the last report that counts.
 #[tokio::test(start_paused = true)]
-async fn loss_in_outage_is_not_blamed_on_progress() {
+async fn loss_despite_reports_is_not_blamed_on_progress() {
     let ((manager, faults), trace) = (manager(), Trace::start());
     let guard = manager.lock("k").progress_timeout(secs(2)).await.unwrap();
     faults.down();
-    report_for(2 * TTL, &guard).await;
+    report_for(secs(29), &guard).await;
+    advance(TTL).await;
+    expiry(&guard).await;
     let warnings = warnings(&trace);
     assert!(warnings.iter().any(|warning| warning.starts_with("lock lost")), "{warnings:?}");
     assert!(!warnings.concat().contains("progress"), "{warnings:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_during_outage_is_logged_with_error_of_last_renewal() {
+    let ((manager, faults), trace) = (manager(), Trace::start());
+    let guard = manager.lock("k").progress_timeout(secs(25)).await.unwrap();
+    faults.down();
+    expiry(&guard).await;
+    let mut pauses = trace.events();
+    pauses.retain(|event| event.fields["message"].contains("renewal pauses"));
+    assert_matches!(&pauses[..], [pause] if pause.fields["error"].contains("unavailable"));
 }
 
 #[tokio::test(start_paused = true)]
