@@ -97,7 +97,8 @@ impl Election {
         self
     }
 
-    /// Waits until elected. The lock is renewed while the guard lives. To resign, release or drop the guard.
+    /// Waits until elected. The lock is renewed while the guard lives, as far as
+    /// [`progress_timeout`](Self::progress_timeout) allows. To resign, release or drop the guard.
     ///
     /// A limit on [the manager's retries](crate::LockManagerBuilder::retry) can end the wait before the candidate is elected.
     ///

@@ -279,6 +279,10 @@ macro_rules! setters {
         /// [`start_renewal`](crate::LockGuard::start_renewal). This option does not turn renewal on, and does not limit an
         /// explicit [`extend`](crate::LockGuard::extend).
         ///
+        /// The limit also holds while your runtime is [stalled](crate::guide::configuration#runtimes). But a paused renewal
+        /// does not move the manager, so the warning and the loss are then reported only once that runtime runs again. And a
+        /// resumed renewal waits for the move, like any other.
+        ///
         /// If `timeout` is zero, acquiring fails with [`Error::Config`](crate::Error::Config).
         ///
         /// ```
