@@ -1,10 +1,11 @@
 //! One instance of a service that consumes its share of the partitions.
 //!
 //! Each instance holds a permit of a semaphore, which makes it a *member*, and a lock for each of its partitions. It computes its
-//! share from the list of members. An instance that loses any of these locks leaves, and joins again only once all its handlers
+//! share from the list of members. An instance that loses its permit or a lock of its share leaves, and joins again only once all its handlers
 //! have returned. If one whose handlers hang stayed a member, it would take its expired partitions again, and they would never run.
 //!
 //! A record that hangs every handler thus stops one instance after another, so give the handler's own calls a timeout.
+#![allow(clippy::print_stderr, reason = "a service would log its errors")]
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +14,10 @@ use std::{
 };
 
 use redlatch::{Error, FencingToken, LockAnyRequest, LockGuard, LockManager, Result};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::{JoinSet, yield_now},
+    time::sleep,
+};
 
 pub(crate) const PARTITIONS: usize = 6;
 const MAX_MEMBERS: usize = 16;
@@ -22,7 +26,7 @@ pub(crate) const TTL: Duration = Duration::from_secs(2);
 pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Processes the next batch of a partition, and returns soon if there is none. Its writes must carry the fencing token.
+/// Processes the next batch of a partition, or waits briefly if there is none. Its writes must carry the fencing token.
 pub(crate) trait Handler: Send + Sync + 'static {
     fn handle(&self, partition: &str, token: FencingToken) -> impl Future<Output = ()> + Send;
 }
@@ -39,7 +43,7 @@ pub(crate) async fn run(manager: LockManager, handler: Arc<impl Handler>) -> Res
             Err(error @ (Error::Config { .. } | Error::Closed)) => {
                 return Err(error);
             }
-            Err(_outage) => {}
+            Err(error) => eprintln!("cannot join: {error}"),
         }
         while consumers.join_next().await.is_some() {}
         sleep(REBALANCE_INTERVAL).await;
@@ -92,5 +96,6 @@ async fn consume(guard: Weak<LockGuard>, handler: Arc<impl Handler>) {
     while let Some(guard) = guard.upgrade().filter(|guard| guard.is_valid()) {
         handler.handle(guard.key(), guard.fencing_token()).await;
         guard.report_progress();
+        yield_now().await; // the handler may not have awaited anything
     }
 }

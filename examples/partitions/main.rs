@@ -57,7 +57,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let start = |name| {
         let worker = Arc::new(Worker { name, store: store.clone(), hangs: false.into() });
         let manager = manager(nodes.clone())?;
-        let task = tokio::spawn(instance::run(manager.clone(), worker.clone()));
+        let running = instance::run(manager.clone(), worker.clone());
+        let task = tokio::spawn(async move {
+            let Err(error) = running.await;
+            log.print(name, format!("has failed: {error}"));
+            std::process::exit(1)
+        });
         Ok::<_, redlatch::Error>((worker, async move {
             task.abort();
             let _cancelled = task.await;
