@@ -183,8 +183,7 @@ impl Node {
     /// in `CLIENT LIST`, and an error reply is ignored.
     ///
     /// This applies to connections made from a URL, including that of an earlier [`with_notices`](Self::with_notices). For
-    /// a pool, use `redis::RedisConnectionInfo::set_skip_set_lib_name`. Before version 1.8.6 of the `redis` crate,
-    /// connections to a cluster always send `CLIENT SETINFO`.
+    /// a pool, use `redis::RedisConnectionInfo::set_skip_set_lib_name`.
     ///
     /// ```
     /// use redlatch::{LockManager, Node};

@@ -1,6 +1,6 @@
 //! Makes redis-rs read the system's trust store again, so that a CA that is added while the process runs takes effect.
 //!
-//! With rustls, redis-rs 1.8.4 and later cache the store for the whole process. Native connections have a cache of
+//! With rustls, redis-rs caches the store for the whole process. Native connections have a cache of
 //! their own, in `tls`.
 //!
 //! For clusters and Sentinel pools, redis-rs hides certificate errors, so each new connection clears the cache. The reconnects

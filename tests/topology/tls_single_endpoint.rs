@@ -160,7 +160,7 @@ async fn probe_of_certificate_rejected_for_seed_name_takes_one_handshake() {
     assert_eq!(service.proxies[0].accepted(), 4, "two discoveries, each with a probe");
 }
 
-/// Only redis-rs 1.8.4 and later cache the store, and only with rustls.
+/// redis-rs caches the store only with rustls.
 #[cfg(not(feature = "tls-native-tls"))]
 #[tokio::test]
 async fn connect_with_fallback_reads_trust_store_once() {
