@@ -75,27 +75,28 @@ async fn list_applies_limit_and_strips_key_prefix() {
 #[tokio::test]
 async fn list_hint_for_pattern_with_backslash_works_in_shell() {
     let servers = [Server::start()];
-    let (job, share) = (r"job:App\Jobs\Send:42", r"\\files\it's $HOME");
-    for key in [job, share] {
+    let (job, indexed, share) = (r"job:App\Jobs\Send:42", r"App\Jobs[1]", r"\\files\it's $HOME");
+    for key in [job, indexed, share] {
         assert!(servers[0].foreign_lock(key, &"0".repeat(32), secs(600)));
     }
-    for (pattern, key, needs_doubling) in [
-        (job, job, true),
-        (r"job:App\", job, true),
-        (r"job:App\*", job, true),
-        (r"*\Jobs\Send:4?", job, true),
-        (share, share, true),
-        (r"job:App\\Jobs", job, false),
+    for (pattern, key) in [
+        (job, job),
+        (r"job:App\", job),
+        (r"job:App\*", job),
+        (r"*\Jobs\Send:4?", job),
+        (share, share),
+        (r"job:App\\Jobs", job),
+        (r"App\Jobs\[1\]", indexed),
     ] {
         let ended = run_on(&servers, &["list", pattern]).await;
-        assert_eq!(ended.out.contains("a backslash must be doubled"), needs_doubling, "{ended:?}");
+        ended.assert_stdout("a literal backslash must be doubled");
         let (_, hint) = ended.assert_code(0).out.split_once(" write ").unwrap();
         let mut shell = isolated_command("/bin/sh");
         shell.env("REDLATCH_NODES", servers[0].url()).env("REDLATCH_NODE_TIMEOUT", "10s");
         shell.args(["-c", &format!("redlatch list {hint}")]);
         run(shell).await.assert_code(0).assert_stdout(&format!("{key}  held by "));
     }
-    run_on(&servers, &["list", r"a\[1\]"]).await.assert_stdout(" is held\n");
+    run_on(&servers, &["list", r"a\[1\]"]).await.assert_stdout(" must be doubled\n");
     run_on(&[], &["list", "--help"]).await.assert_stdout("backslash");
 }
 

@@ -84,13 +84,18 @@ fn no_locks_message(pattern: &str) -> String {
         return "no lock is held".to_owned();
     }
     let message = format!("no lock matching {} is held", printable(pattern));
-    // A backslash before a bracket is probably meant as an escape.
     let has_single_backslash =
-        pattern.replace(r"\\", "").split('\\').skip(1).any(|rest| !rest.starts_with(['[', ']']));
-    let (message, pattern) = if has_single_backslash {
-        (message + "; a backslash must be doubled", pattern.replace('\\', r"\\"))
+        pattern.replace(r"\\", "").replace(r"\[", "").replace(r"\]", "").contains('\\');
+    let message = if pattern.contains('\\') {
+        message + "; a literal backslash must be doubled"
     } else {
-        (message, pattern.to_owned())
+        message
+    };
+    let pattern = if has_single_backslash {
+        // A backslash before a bracket is probably meant as an escape.
+        pattern.replace('\\', r"\\").replace(r"\\[", r"\[").replace(r"\\]", r"\]")
+    } else {
+        pattern.to_owned()
     };
     if !pattern.contains(['*', '?', '[']) {
         let prefix = shell_argument(&format!("{pattern}*"), "PREFIX");
