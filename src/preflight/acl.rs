@@ -86,7 +86,8 @@ pub(super) fn turn_finding(input: &EvaluationInput, node: Option<&str>) -> Findi
 /// matched, because redis-rs drops the error code for `SELECT` and for clusters.
 pub(super) fn denied_connect_advice(message: &str) -> Option<String> {
     let message = message.to_ascii_lowercase();
-    if message.contains("no permissions to run the 'role'") {
+    // A pool also sends `ROLE` to the Sentinels, and its errors do not name the server.
+    if message.contains("master ") && message.contains("no permissions to run the 'role'") {
         return Some(grant_advice(&["ROLE"], None));
     }
     let advice = "grant the permission in the error with ACL SETUSER on each server and replica, or on each Sentinel if a \

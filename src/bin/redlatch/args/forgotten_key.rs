@@ -23,7 +23,7 @@ impl Task {
             return Ok(());
         }
         Err(Failure::Usage(format!(
-            "{:?} looks like a program, so it cannot be a key; the key comes before the command: redlatch {usage} COMMAND",
+            "{:?} looks like a program, so it cannot be a key; the key comes before the command: redlatch {usage} COMMAND; if you meant it as the key, choose another",
             redact(key)
         )))
     }
