@@ -1,8 +1,9 @@
 //! One instance of a service that consumes its share of the partitions.
 //!
 //! Each instance holds a permit of a semaphore, which makes it a *member*, and a lock for each of its partitions. It computes its
-//! share from the list of members. An instance that loses its permit or a lock of its share leaves, and joins again only once all its handlers
-//! have returned. If one whose handlers hang stayed a member, it would take its expired partitions again, and they would never run.
+//! share from the list of members. An instance that loses its permit or a lock of its share leaves, and joins again only once
+//! all its handlers have returned. If one whose handlers hang stayed a member, it would take its expired partitions again, and they
+//! would never run.
 //!
 //! A record that hangs every handler thus stops one instance after another, so give the handler's own calls a timeout.
 #![allow(clippy::print_stderr, reason = "a service would log its errors")]

@@ -137,8 +137,8 @@ impl Engine {
     }
 
     /// Hands a lock that was just acquired, or whose renewal was just started, to the background task, which renews it and
-    /// reports its loss. This counts as a report of progress. Otherwise it does nothing if renewal is not on, or if the task
-    /// already renews the lock.
+    /// reports its loss. The task gets no lock whose renewal is off, or that it already renews. This call also counts as a
+    /// report of progress.
     pub(crate) fn schedule_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         if claim.schedule.progress_timeout().is_some() {
             claim.schedule.on_progress();
