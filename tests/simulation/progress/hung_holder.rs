@@ -41,8 +41,8 @@ pub(super) async fn report_and_hang(sim: Arc<Sim>) {
     let is_expired = |guard: &LockGuard| guard.loss().reason() == Some(LossReason::Expired);
     sim.oracle.check(guards.iter().all(is_expired), || format!("kept after a hang; {request:?}"));
 
-    // The last renewal took time to reach the nodes.
-    sleep(SETTLE_TIME).await;
+    // The last renewal took time to reach the nodes, and their clocks may be slow by the drift allowance.
+    sleep(SETTLE_TIME + ttl / 100).await;
     let subject = if subject == Subject::ReadersAndWriters { Subject::Lock } else { subject };
     let mut successors = Vec::new();
     for _ in 0..subject.capacity() {
