@@ -54,6 +54,7 @@ pub(crate) struct Schedule {
 #[derive(Debug)]
 struct ScheduleState {
     mode: RenewalMode,
+    /// See [`Schedule::started_at`].
     started_at: Option<LeaseInstant>,
     /// When progress was last reported. Only recorded for a lock with a `progress_timeout`.
     progress_at: Option<LeaseInstant>,
@@ -68,6 +69,10 @@ struct ScheduleState {
 }
 
 impl ScheduleState {
+    const fn may_renew_again(&self) -> bool {
+        self.mode.is_renewed() && !self.has_reached_max_hold
+    }
+
     fn turn_on(&mut self, mode: RenewalMode) {
         if !mem::replace(&mut self.mode, mode).is_renewed() {
             self.started_at = Some(clock::now());
@@ -172,6 +177,12 @@ impl Schedule {
         was_paused
     }
 
+    /// Whether renewal is on at `at`, and neither `max_hold` has ended it nor `progress_timeout` has paused it.
+    pub(crate) fn is_active_at(&self, at: LeaseInstant) -> bool {
+        let state = lock(&self.state);
+        state.may_renew_again() && !self.is_paused(&state, at)
+    }
+
     /// Whether renewal is paused at `at`, according to the last report.
     pub(crate) fn is_paused_at(&self, at: LeaseInstant) -> bool {
         self.is_paused(&lock(&self.state), at)
@@ -182,7 +193,7 @@ impl Schedule {
         else {
             return false;
         };
-        state.mode.is_renewed() && !state.has_reached_max_hold && at - progress_at > timeout
+        state.may_renew_again() && at - progress_at > timeout
     }
 
     /// Returns the mode if the caller must pass the claim to the background task: the lock is renewed, and its timer is

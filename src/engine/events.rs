@@ -186,7 +186,8 @@ fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
     Some(cause.to_owned())
 }
 
-/// Reports after a loss are ignored, so the time at which the loss is logged would make every lock appear paused.
+/// Whether renewal was paused when the lock expired. The current time would not do: `report_progress` is ignored after a loss,
+/// so a lock whose loss is logged late would always appear paused.
 fn was_paused_at_deadline(claim: &Claim) -> bool {
     claim.lease().is_some_and(|lease| claim.schedule.is_paused_at(lease.valid_until()))
 }

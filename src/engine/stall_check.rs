@@ -148,7 +148,7 @@ impl Engine {
             none => *none = StallCheck::start(Arc::downgrade(self), intervals),
         }
         if let Some(check) = &mut *check {
-            check.scan_by(about_to_expire_at(&lease).max(now + MIN_OVERDUE));
+            check.scan_no_later_than(about_to_expire_at(&lease).max(now + MIN_OVERDUE));
         }
     }
 
@@ -231,7 +231,7 @@ impl Engine {
         if let Some(earliest) = renewals.iter().map(|renewal| renewal.move_at).min()
             && let Some(check) = &mut *lock(&self.stall_check)
         {
-            check.scan_by(earliest);
+            check.scan_no_later_than(earliest);
         }
         renewals.iter().any(|renewal| renewal.move_at <= now && renewal.due_at <= previous_check)
     }
@@ -246,10 +246,11 @@ fn has_test_clock(runtime: &Handle) -> bool {
 /// The lease of `claim`, if it is a held lock that must be renewed again. The report that ends a pause calls
 /// [`Engine::ensure_stall_check`], so a scan can skip a paused lock.
 fn renewed_lease(claim: &Claim, now: LeaseInstant) -> Option<Lease> {
-    let is_renewed = claim.schedule.mode().is_renewed()
-        && !claim.schedule.has_reached_max_hold()
-        && !claim.schedule.is_paused_at(now);
-    (is_renewed && claim.status_at(now).is_held()).then(|| claim.lease())?
+    if claim.schedule.is_active_at(now) && claim.status_at(now).is_held() {
+        claim.lease()
+    } else {
+        None
+    }
 }
 
 /// The time from which a renewed lock cannot wait any longer for its runtime.
@@ -285,7 +286,7 @@ impl StallCheck {
         Some(Self { regular_interval: intervals.regular, intervals_tx, next_scan_at: None })
     }
 
-    fn scan_by(&mut self, at: LeaseInstant) {
+    fn scan_no_later_than(&mut self, at: LeaseInstant) {
         self.next_scan_at = Some(self.next_scan_at.map_or(at, |next| next.min(at)));
     }
 
@@ -434,7 +435,7 @@ mod tests {
         start_without_timer(&guard);
         sleep(Duration::from_secs(1)).await;
         start_without_timer(&guard);
-        lock(&manager.engine().stall_check).as_mut().unwrap().scan_by(clock::now());
+        lock(&manager.engine().stall_check).as_mut().unwrap().scan_no_later_than(clock::now());
         assert_eq!(time_until_overdue(&manager).await.as_millis(), 1_000);
     }
 
