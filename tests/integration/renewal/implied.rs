@@ -20,7 +20,7 @@ const HOLDS: [Duration; 3] = [secs(0), secs(7), secs(100)];
 /// A quarantine that shortens the default TTL, and leaves time for a renewal on a loaded machine.
 const QUARANTINE: Duration = secs(3);
 
-fn manager() -> (LockManager, Faults) {
+pub(super) fn manager() -> (LockManager, Faults) {
     let (node, faults) = Node::in_memory_with_faults();
     (LockManager::single(node).build().unwrap(), faults)
 }

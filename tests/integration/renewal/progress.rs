@@ -5,9 +5,10 @@ use std::future::pending;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use redlatch::{Error, Faults, LockGuard, LockManager, LockSet, LossReason, Node};
+use redlatch::{Error, LockGuard, LockManager, LockSet, LossReason};
 use tokio::time::{Instant, advance, sleep, timeout};
 
+use super::implied::manager;
 use super::start_stop::{expiry, warnings};
 use crate::support::{Events, Trace, millis, secs};
 
@@ -16,11 +17,6 @@ const TIMEOUT: Duration = secs(60);
 const PAUSE_WARNING: &str =
     "no progress within `progress_timeout`; renewal pauses until the next `report_progress`: None";
 const CAUSE: &str = r#"Some("no progress was reported within its `progress_timeout`")"#;
-
-fn manager() -> (LockManager, Faults) {
-    let (node, faults) = Node::in_memory_with_faults();
-    (LockManager::single(node).build().unwrap(), faults)
-}
 
 /// Takes a renewed lock of each kind, with a TTL of [`TTL`].
 async fn lock_each_kind(manager: &LockManager, limit: Duration) -> Vec<LockGuard> {

@@ -8,18 +8,16 @@
 //! A majority works, as in [`survival`](super::survival), and there is no rival before the end. A minority may fail at any time
 //! after all nodes have granted the lock.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::time::sleep;
 
 use super::{
     deployment::{Deployment, Fault, SETTLE_TIME},
     subject::{Request, Subject, Upkeep, Wait},
+    survival::{DEFAULT_TTL, NODE_TIMEOUT, draw_ttl},
 };
 use crate::{LockGuard, LossReason, simulation::world::Sim};
-
-const DEFAULT_TTL: Duration = Duration::from_secs(30);
-const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) async fn report_and_hang(sim: Arc<Sim>) {
     let (rng, subject) = (&sim.rng, Subject::draw(&sim));
@@ -27,7 +25,7 @@ pub(super) async fn report_and_hang(sim: Arc<Sim>) {
         Subject::Leader => Upkeep::AutoRenew,
         _ => *rng.pick(&[Upkeep::AutoRenew, Upkeep::StartRenewal, Upkeep::Implied]),
     };
-    let ttl = if upkeep == Upkeep::Implied { DEFAULT_TTL } else { rng.millis(4_000..6_000) };
+    let ttl = if upkeep == Upkeep::Implied { DEFAULT_TTL } else { draw_ttl(&sim) };
     let timeout = rng.millis(1..*rng.pick(&[1_000, 12_000]));
     let request = Request { subject, ttl, upkeep, progress_timeout: Some(timeout) };
     sim.trace.log("plan", format_args!("{request:?}"));
@@ -52,7 +50,7 @@ pub(super) async fn report_and_hang(sim: Arc<Sim>) {
     }
 }
 
-/// Reports a few times, and returns the timeout plus one TTL after the last report.
+/// Reports a few times, and then waits for the timeout plus one TTL.
 async fn report(deployment: &Deployment, guards: &[LockGuard], request: Request) {
     let (sim, rng) = (&deployment.sim, &deployment.sim.rng);
     let timeout = request.progress_timeout.expect("the request has one");

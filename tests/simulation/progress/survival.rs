@@ -47,8 +47,8 @@ use crate::{
 };
 
 /// The TTL of a manager that has neither a TTL nor a restart quarantine.
-const DEFAULT_TTL: Duration = Duration::from_secs(30);
-const NODE_TIMEOUT: Duration = Duration::from_millis(100);
+pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(30);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest wait timeout of a rival's request.
 const MAX_WAIT_MS: u64 = 300;
 /// How long it may take until the first host has the lock.
@@ -173,7 +173,7 @@ fn draw_progress_timeout(sim: &Sim) -> Option<Duration> {
     sim.rng.chance(40).then(|| sim.rng.millis(300..8_000))
 }
 
-fn draw_ttl(sim: &Sim) -> Duration {
+pub(super) fn draw_ttl(sim: &Sim) -> Duration {
     sim.rng.millis(4_000..6_000)
 }
 
