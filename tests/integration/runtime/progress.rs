@@ -17,9 +17,9 @@ fn request(manager: &LockManager) -> LockRequest {
     renewed(manager, "k").progress_timeout(TIMEOUT)
 }
 
-/// Reports until the lock has outlived its deadline, and then hangs until it is lost.
+/// Reports until the lock would have expired without reports, and then hangs until it is lost.
 fn work_and_hang(guard: &LockGuard) {
-    let deadline = guard.valid_until();
+    let deadline = guard.valid_until() + TIMEOUT;
     block_until("the deadline has passed", || {
         guard.report_progress();
         Instant::now() > deadline
