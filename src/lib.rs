@@ -29,7 +29,7 @@
 //! because a holder can be paused at any point and resume after another client has acquired its lock (Kleppmann, "How
 //! to do distributed locking", 2016).
 //!
-//! **[`acquire`](LockRequest::acquire) does not [renew](guide::using#renewal) a lock with a `ttl`, and does not stop
+//! **[`acquire`](LockRequest::acquire) does not [renew](guide::using#renewal) a lock with a `ttl` by default, and does not stop
 //! your work when a lock is lost.** [`run`](LockRequest::run) does both. If you keep the guard yourself, renew such a lock with
 //! [`auto_renew`](LockRequest::auto_renew) or [`start_renewal`](LockGuard::start_renewal), and watch for its loss with
 //! [`while_held`](LockGuard::while_held) or [`lost`](LockGuard::lost).

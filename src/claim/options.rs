@@ -87,7 +87,7 @@ impl RenewalConfig {
         }
     }
 
-    /// Whether the request has enabled `auto_renew`, or is for a method that does so.
+    /// Whether the request has an option that turns renewal on, or is for a method that does so.
     pub(crate) fn is_explicit(&self) -> bool {
         self.initial_mode == RenewalMode::On
     }

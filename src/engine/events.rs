@@ -170,7 +170,7 @@ fn loss_cause(claim: &Claim, reason: LossReason) -> Option<String> {
         (claim.schedule.mode(), claim.schedule.has_reached_max_hold());
     let cause = if mode == RenewalMode::Stopped && !has_reached_max_hold {
         CAUSE_STOPPED
-    } else if mode == RenewalMode::EndedByExtend && !has_reached_max_hold {
+    } else if mode == RenewalMode::EndedByExtend {
         CAUSE_EXTENDED
     } else if was_paused_at_deadline(claim) {
         CAUSE_PAUSED

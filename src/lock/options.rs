@@ -94,10 +94,7 @@ impl Options {
         } else {
             RenewalMode::Off
         };
-        let is_needed = renewal.initial_mode.is_renewed()
-            || renewal.max_hold.is_some()
-            || renewal.progress_timeout.is_some()
-            || renewal.on_event.is_some();
+        let is_needed = renewal.initial_mode.is_renewed() || renewal.on_event.is_some();
         is_needed.then(|| renewal.into())
     }
 
@@ -125,7 +122,7 @@ impl Options {
         let max_hold = self.renewal.max_hold;
         match max_hold.filter(|max_hold| *max_hold < ttl) {
             Some(max_hold) => Err(Error::config(format!(
-                "`max_hold` of {max_hold:?} is shorter than the TTL of {ttl:?}; set no `ttl`, or a shorter one with `auto_renew`"
+                "`max_hold` of {max_hold:?} is shorter than the TTL of {ttl:?}; set no `ttl`, or a shorter one"
             ))),
             None => Ok(()),
         }

@@ -157,8 +157,8 @@ macro_rules! setters {
     };
     (@auto_renew) => {
         /// Renews the lock in the background, every third of its TTL, as long as the guard lives or until you call
-        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off, but without a `ttl`,
-        /// [renewal is implied](crate::guide::using#renewal).
+        /// [`stop_renewal`](crate::LockGuard::stop_renewal). Default: off, but a lock without a `ttl`, or with a limit on
+        /// renewal, [is renewed too](crate::guide::using#renewal).
         ///
         /// The lock can still be lost, for example in an outage. That is logged, but does not interrupt your work
         /// unless the work runs in [`while_held`](crate::LockGuard::while_held).
@@ -238,10 +238,7 @@ macro_rules! setters {
         }
     };
     (@max_hold) => {
-        /// Limits how long auto-renewal may keep the lock. Default: as long as the guard lives.
-        ///
-        /// This does not turn renewal on. If you set a [`ttl`](Self::ttl) without [`auto_renew`](Self::auto_renew), the lock
-        /// still ends after that TTL.
+        /// Turns [renewal](crate::guide::using#renewal) on, and limits how long it may keep the lock. Default: no limit.
         ///
         /// The time counts from when the lock was acquired (with `lock_all`, from when the last lock was acquired). The
         /// last renewal extends the lock only to the end of that time, and is reported as
@@ -249,8 +246,8 @@ macro_rules! setters {
         /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
-        /// A `max_hold` below the TTL lowers that TTL if [renewal is implied](crate::guide::using#renewal). If the request or the
-        /// manager has a `ttl`, acquiring fails with [`Error::Config`](crate::Error::Config) instead.
+        /// A `max_hold` below the TTL lowers that TTL. If the request or the manager has a [`ttl`](Self::ttl), acquiring fails
+        /// with [`Error::Config`](crate::Error::Config) instead.
         ///
         /// ```
         /// # use std::time::Duration;
@@ -267,17 +264,19 @@ macro_rules! setters {
             if let Some(ttl) = self.options.renewed_ttl {
                 self.options.ttl = if max_hold.as_nanos() < ttl.as_nanos() { max_hold } else { ttl };
             }
+            self.options.auto_renew = true;
             self.options.renewal.max_hold = Some(max_hold);
             self
         }
     };
     (@progress_timeout) => {
-        /// Renews the lock only while the last [`report_progress`](crate::LockGuard::report_progress) is at most `timeout`
-        /// old, so that [a holder that hangs](crate::guide::using#how-long-to-hold) loses it. Default: off.
+        /// Turns [renewal](crate::guide::using#renewal) on, but renews the lock only while the last
+        /// [`report_progress`](crate::LockGuard::report_progress) is at most `timeout` old, so that
+        /// [a holder that hangs](crate::guide::using#how-long-to-hold) loses it. Default: off.
         ///
         /// The acquisition counts as a report (with `lock_all`, that of the last lock), and so does
-        /// [`start_renewal`](crate::LockGuard::start_renewal). This option does not turn renewal on, and does not limit an
-        /// explicit [`extend`](crate::LockGuard::extend).
+        /// [`start_renewal`](crate::LockGuard::start_renewal). This option does not limit an explicit
+        /// [`extend`](crate::LockGuard::extend).
         ///
         /// The limit also holds while your runtime is [stalled](crate::guide::configuration#runtimes). But a paused renewal
         /// does not move the manager, so the warning and the loss are then reported only once that runtime runs again. And a
@@ -301,6 +300,7 @@ macro_rules! setters {
         /// ```
         #[doc(alias("heartbeat", "max_poll_interval"))]
         pub const fn progress_timeout(mut self, timeout: std::time::Duration) -> Self {
+            self.options.auto_renew = true;
             self.options.renewal.progress_timeout = Some(timeout);
             self
         }

@@ -220,7 +220,7 @@ async fn stop_renewal_ends_implied_renewal_and_loss_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_limits_implied_renewal_and_callback_gets_each_renewal() {
+async fn max_hold_ends_lock_without_ttl_and_callback_gets_each_renewal() {
     let ((manager, _), events) = (manager(), Events::default());
     let request = manager.lock("k").max_hold(secs(100)).on_renewal(events.callback());
     assert_expires_after(secs(100), &request.await.unwrap()).await;
@@ -300,7 +300,8 @@ async fn max_hold_below_fixed_ttl_is_refused_in_either_order() {
         fixed.lock("k").max_hold(secs(20)),
     ] {
         let error = request.await.unwrap_err();
-        assert!(error.is_config() && error.to_string().contains("`auto_renew`"), "{error}");
+        let advice = "is shorter than the TTL of 30s; set no `ttl`, or a shorter one";
+        assert!(error.is_config() && error.to_string().ends_with(advice), "{error}");
     }
 }
 

@@ -7,6 +7,7 @@ mod capped_interval;
 mod healing;
 #[cfg(feature = "test-util")]
 mod implied;
+mod limits;
 mod loss;
 #[cfg(feature = "test-util")]
 mod loss_reports;

@@ -5,7 +5,7 @@ use std::future::pending;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use redlatch::{Error, LockGuard, LockManager, LockSet, LossReason};
+use redlatch::{Error, LockGuard, LockManager, LockRequest, LockSet, LossReason};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use super::implied::manager;
@@ -22,10 +22,11 @@ const CAUSE: &str = r#"Some("no progress was reported within its `progress_timeo
 async fn lock_each_kind(manager: &LockManager, limit: Duration) -> Vec<LockGuard> {
     let request = |key| manager.lock(key).progress_timeout(limit);
     let started = request("started").ttl(TTL).await.unwrap();
+    started.stop_renewal();
     started.start_renewal().unwrap();
     let mut guards = vec![
         started,
-        request("implied").await.unwrap(),
+        request("default").await.unwrap(),
         request("explicit").ttl(TTL).auto_renew().try_acquire().await.unwrap(),
         request("reader").shared().await.unwrap(),
         manager.lock_any(["any"]).progress_timeout(limit).await.unwrap(),
@@ -82,7 +83,8 @@ async fn acquisition_counts_as_report() {
 async fn start_renewal_counts_as_report_whether_or_not_renewal_is_on() {
     let (manager, _) = manager();
     let request = |key| manager.lock(key).progress_timeout(secs(5));
-    let guards = [request("fixed").ttl(TTL).await.unwrap(), request("paused").await.unwrap()];
+    let guards = [request("stopped").await.unwrap(), request("paused").await.unwrap()];
+    guards[0].stop_renewal();
     sleep(secs(25)).await;
     guards.iter().for_each(|guard| guard.start_renewal().unwrap());
     assert_expire_after_timeout(&guards, secs(5)).await;
@@ -146,7 +148,7 @@ async fn each_pause_logs_one_warning_and_loss_names_option() {
 #[tokio::test]
 async fn drop_after_unnoticed_loss_advises_on_option() {
     let (manager, trace) = (LockManager::in_memory(), Trace::start());
-    let request = manager.lock("k").ttl(secs(1)).auto_renew().progress_timeout(millis(1));
+    let request = manager.lock("k").ttl(secs(1)).progress_timeout(millis(1));
     let guard = request.await.unwrap();
     std::thread::sleep(guard.remaining() + millis(1));
     drop(guard);
@@ -182,7 +184,7 @@ async fn pause_during_outage_is_logged_with_error_of_last_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn report_undoes_neither_stop_nor_extend_nor_max_hold() {
+async fn report_undoes_neither_stop_nor_max_hold() {
     let (manager, _) = manager();
     // Each report ends a pause.
     let request = |key| manager.lock(key).progress_timeout(millis(900));
@@ -190,11 +192,6 @@ async fn report_undoes_neither_stop_nor_extend_nor_max_hold() {
     stopped.stop_renewal();
     report_for(TTL, &stopped).await;
     assert!(!stopped.is_valid());
-
-    let extended = request("extended").await.unwrap();
-    extended.extend(TTL).await.unwrap();
-    report_for(TTL, &extended).await;
-    assert!(!extended.is_valid());
 
     let limited = request("limited").max_hold(secs(100)).await.unwrap();
     report_for(secs(98), &limited).await;
@@ -204,10 +201,19 @@ async fn report_undoes_neither_stop_nor_extend_nor_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn option_and_reports_do_not_turn_renewal_on() {
-    let guard = manager().0.lock("k").ttl(TTL).progress_timeout(TIMEOUT).await.unwrap();
-    report_for(TTL, &guard).await;
-    assert!(!guard.is_valid());
+async fn reports_keep_lock_with_ttl_or_after_extend_only_with_option() {
+    let (manager, _) = manager();
+    for has_option in [true, false] {
+        let request = |key| {
+            let timeout = has_option.then_some(TIMEOUT);
+            timeout.into_iter().fold(manager.lock(key), LockRequest::progress_timeout)
+        };
+        let with_ttl = request("ttl").ttl(TTL).await.unwrap();
+        let extended = request("extended").await.unwrap();
+        extended.extend(TTL).await.unwrap();
+        tokio::join!(report_for(10 * TTL, &with_ttl), report_for(10 * TTL, &extended));
+        assert_eq!([with_ttl.is_valid(), extended.is_valid()], [has_option; 2]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

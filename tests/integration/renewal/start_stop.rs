@@ -84,10 +84,13 @@ async fn max_hold_and_callback_apply_to_later_start_for_every_request_type() {
             }
             _ => manager.semaphore(kind, 2).max_hold(limit).on_renewal(callback).await.unwrap(),
         };
-        sleep(secs(25)).await;
-        assert_eq!(events.all(), [], "{kind}: these settings do not start renewal");
+        sleep(secs(15)).await;
+        assert!(guard.remaining() > secs(20), "{kind}: `max_hold` turns renewal on");
+        guard.stop_renewal();
+        sleep(secs(15)).await;
+        assert!(guard.remaining() < secs(15), "{kind}: renewal is off");
         guard.start_renewal().unwrap();
-        sleep(secs(65)).await;
+        sleep(secs(60)).await;
         guard.stop_renewal();
         guard.start_renewal().expect("the lock is valid, although `max_hold` has ended renewal");
         let held_for = expiry(&guard).await - start;
@@ -214,6 +217,7 @@ async fn set_is_renewed_from_start_until_stop() {
 async fn max_hold_of_set_limits_renewal_that_starts_later() {
     let (manager, _) = manager();
     let set = manager.lock_all(["a", "b"]).max_hold(secs(60)).await.unwrap();
+    set.stop_renewal();
     set.start_renewal().unwrap();
     sleep(secs(50)).await;
     assert!(set.is_valid());

@@ -59,6 +59,7 @@ async fn report(deployment: &Deployment, guards: &[LockGuard], request: Request)
         let is_kept = guards.iter().all(LockGuard::is_valid);
         sim.oracle.check(is_kept, || format!("lost despite reports; {request:?}"));
     };
+    guards.iter().for_each(|guard| request.stop_unwanted_renewal(guard));
     if request.upkeep == Upkeep::StartRenewal {
         sleep(request.ttl.mul_f64(fraction(sim) / 2.0)).await;
         guards.iter().for_each(|guard| guard.start_renewal().expect("the lock is valid"));

@@ -138,8 +138,9 @@ macro_rules! send {
     ($request:expr, $settings:expr, $wait:expr) => {{
         let ttl = ($settings.upkeep != Upkeep::Implied).then_some($settings.ttl);
         let request = with_progress_timeout!(with_ttl!($request, ttl), $settings);
-        let request =
-            if $settings.upkeep == Upkeep::AutoRenew { request.auto_renew() } else { request };
+        let needs_auto_renew =
+            $settings.upkeep == Upkeep::AutoRenew && $settings.progress_timeout.is_none();
+        let request = if needs_auto_renew { request.auto_renew() } else { request };
         match $wait {
             Wait::Never => Box::pin(request.try_acquire()).await,
             Wait::For(wait) => Box::pin(request.wait_timeout(wait).acquire()).await,
@@ -153,6 +154,13 @@ macro_rules! send {
 }
 
 impl Request {
+    /// Stops the renewal that a `progress_timeout` has turned on, if the host must start it or extend the lock itself.
+    pub(super) fn stop_unwanted_renewal(self, guard: &LockGuard) {
+        if matches!(self.upkeep, Upkeep::StartRenewal | Upkeep::Extend) {
+            guard.stop_renewal();
+        }
+    }
+
     /// Sends the request from `host`, and passes the guards to the safety checks. Returns no guards if it fails.
     pub(super) async fn send(self, sim: &Sim, host: &Host, wait: Wait) -> Vec<LockGuard> {
         let (name, started) = (&host.process.name, now());

@@ -238,6 +238,7 @@ impl Contest {
     async fn keep(&self, host: &Host, guard: Arc<LockGuard>) {
         let Request { ttl, upkeep, progress_timeout, .. } = self.request;
         lock(&self.guards).push((host.index, guard.clone()));
+        self.request.stop_unwanted_renewal(&guard);
         if upkeep == Upkeep::StartRenewal {
             guard.start_renewal().expect("the lock has just been granted");
         }
