@@ -2,6 +2,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use tokio::runtime::Handle;
+
 use crate::{metrics::Label, rt::clock::LeaseInstant, rt::random, types::event::RenewalEvent};
 
 #[derive(Debug)]
@@ -85,6 +87,19 @@ impl RenewalConfig {
             first_due: None,
             jitter: random::unit(),
         }
+    }
+
+    /// Sets `on_event` to call `callback` in the context of the current runtime, if there is one. Otherwise the tasks that it spawns
+    /// could land on the dedicated thread, where they would end with the manager, and could block its renewals.
+    pub(crate) fn set_callback(
+        &mut self,
+        callback: impl Fn(&RenewalEvent) + Send + Sync + 'static,
+    ) {
+        let runtime = Handle::try_current().ok();
+        self.on_event = Some(Arc::new(move |event| {
+            let _entered = runtime.as_ref().map(Handle::enter);
+            callback(event);
+        }));
     }
 
     /// Whether the request has an option that turns renewal on, or is for a method that does so.

@@ -217,6 +217,9 @@ macro_rules! setters {
         /// see [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///
+        /// Tasks that the callback spawns run on the runtime on which you call this method, and so not at all if that runtime has
+        /// ended. If you call it outside any runtime, they run on that of the background task.
+        ///
         /// The callback can outlive the lock. If it sends to a channel, stop the receiver on [`loss`](crate::LockGuard::loss),
         /// and do not wait for the channel to close.
         ///
@@ -233,7 +236,7 @@ macro_rules! setters {
         /// # Ok(()) }
         /// ```
         pub fn on_renewal(mut self, listener: impl Fn(&$crate::RenewalEvent) + Send + Sync + 'static) -> Self {
-            self.options.renewal.on_event = Some(std::sync::Arc::new(listener));
+            self.options.renewal.set_callback(listener);
             self
         }
     };

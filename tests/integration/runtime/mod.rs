@@ -4,6 +4,7 @@ mod blocking;
 mod blocking_once;
 mod blocking_work;
 mod busy;
+mod callback;
 mod cancel;
 mod close;
 mod dedicated;
