@@ -324,7 +324,7 @@ fn run(engine: &Weak<Engine>, mut intervals: Intervals, intervals_rx: &mpsc::Rec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LockGuard, LockManager, claim::options::RenewalConfig};
+    use crate::{LockGuard, LockManager, Node, claim::options::RenewalConfig};
 
     #[test]
     fn short_first_interval_doubles_up_to_shortest_regular_one() {
@@ -383,11 +383,16 @@ mod tests {
     }
 
     /// The stall check has no thread, so that the test makes each check.
-    async fn manager_with_unrenewed_lock(ttl: Duration) -> (LockManager, LockGuard) {
-        let manager = LockManager::in_memory();
+    fn manager_with_manual_checks(node: Node) -> LockManager {
+        let manager = LockManager::single(node).build().unwrap();
         let (intervals_tx, _) = mpsc::channel();
         *lock(&manager.engine().stall_check) =
             Some(StallCheck { regular_interval: MAX_INTERVAL, intervals_tx, next_scan_at: None });
+        manager
+    }
+
+    async fn manager_with_unrenewed_lock(ttl: Duration) -> (LockManager, LockGuard) {
+        let manager = manager_with_manual_checks(Node::in_memory());
         let guard = manager.lock("k").ttl(ttl).await.unwrap();
         (manager, guard)
     }
@@ -437,6 +442,20 @@ mod tests {
         start_without_timer(&guard);
         lock(&manager.engine().stall_check).as_mut().unwrap().scan_no_later_than(clock::now());
         assert_eq!(time_until_overdue(&manager).await.as_millis(), 1_000);
+    }
+
+    /// The scan during the pause finds no renewal, and so schedules no further scan.
+    #[cfg(feature = "test-util")]
+    #[tokio::test(start_paused = true)]
+    async fn resumed_renewal_is_overdue_two_seconds_after_report() {
+        let (node, faults) = Node::in_memory_with_faults();
+        let manager = manager_with_manual_checks(node);
+        let guard = manager.lock("k").progress_timeout(Duration::from_secs(5)).await.unwrap();
+        sleep(Duration::from_secs(22)).await;
+        assert!(!manager.engine().has_overdue_renewal(clock::now()));
+        faults.hang();
+        guard.report_progress();
+        assert_eq!(time_until_overdue(&manager).await.as_millis(), 2_000);
     }
 
     #[tokio::test(start_paused = true)]
