@@ -1,11 +1,13 @@
 //! One instance of a service that consumes its share of the partitions.
 //!
 //! Each instance holds a permit of a semaphore, which makes it a *member*, and a lock for each of its partitions. It computes its
-//! share from the list of members. An instance that loses its permit or a lock of its share leaves, and joins again only once
-//! all its handlers have returned. If one whose handlers hang stayed a member, it would take its expired partitions again, and they
-//! would never run.
+//! share from the list of members. Only a batch that succeeds counts as progress, both for its partition's lock and for the permit:
 //!
-//! A record that hangs every handler thus stops one instance after another, so give the handler's own calls a timeout.
+//! - If the batches of one partition hang or keep failing, its lock expires. That cancels the batch, and the partition is taken again.
+//! - If that is so for all partitions of an instance, its permit expires too. It leaves, and the other members take over.
+//!
+//! Two costs remain. A broken instance returns after [`REJOIN_DELAY`], and stalls its share again until its permit expires. And
+//! a panic in a handler stalls its partition like a hang.
 #![allow(clippy::print_stderr, reason = "a service would log its errors")]
 
 use std::{
@@ -14,10 +16,10 @@ use std::{
     time::Duration,
 };
 
-use redlatch::{Error, FencingToken, LockAnyRequest, LockGuard, LockManager, Result};
+use redlatch::{Error, FencingToken, LockAnyRequest, LockGuard, LockManager, LossReason, Result};
 use tokio::{
     task::{JoinSet, yield_now},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 pub(crate) const PARTITIONS: usize = 6;
@@ -25,11 +27,20 @@ const MAX_MEMBERS: usize = 16;
 // These times keep the example short. A service needs longer ones, and a timeout above its slowest handler.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
 pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const REJOIN_DELAY: Duration = Duration::from_secs(15);
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Processes the next batch of a partition, or waits briefly if there is none. Its writes must carry the fencing token.
+pub(crate) type BatchResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+/// Processes the next batch of a partition, or waits briefly and returns `Ok` if there is none. Its writes must carry the fencing
+/// token, and it can be cancelled at any await.
 pub(crate) trait Handler: Send + Sync + 'static {
-    fn handle(&self, partition: &str, token: FencingToken) -> impl Future<Output = ()> + Send;
+    fn handle(
+        &self,
+        partition: &str,
+        token: FencingToken,
+    ) -> impl Future<Output = BatchResult> + Send;
 }
 
 /// Runs the instance. To shut it down, drop the future, which cancels the handlers and releases the locks.
@@ -38,36 +49,59 @@ pub(crate) trait Handler: Send + Sync + 'static {
 pub(crate) async fn run(manager: LockManager, handler: Arc<impl Handler>) -> Result<!> {
     let members = renewed(manager.semaphore("partitions:members", MAX_MEMBERS));
     loop {
-        let mut consumers = JoinSet::new();
         match members.clone().await {
-            Ok(permit) => serve(&manager, &members, permit, &handler, &mut consumers).await,
+            Ok(permit) => {
+                let permit = Arc::new(permit);
+                let reason = serve(&manager, &members, &permit, &handler).await;
+                eprintln!("leaving, because the permit {} is lost: {reason}", permit.key());
+                drop(permit);
+                if reason == LossReason::Expired {
+                    wait_before_rejoining(&members).await;
+                }
+            }
             Err(error @ (Error::Config { .. } | Error::Closed)) => {
                 return Err(error);
             }
             Err(error) => eprintln!("cannot join: {error}"),
         }
-        while consumers.join_next().await.is_some() {}
-        sleep(REBALANCE_INTERVAL).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 fn renewed(request: LockAnyRequest) -> LockAnyRequest {
-    request.ttl(TTL).auto_renew().progress_timeout(PROGRESS_TIMEOUT)
+    request.ttl(TTL).progress_timeout(PROGRESS_TIMEOUT)
 }
 
-/// Keeps this member's share of the partitions, until a lock is lost.
+/// Waits for [`REJOIN_DELAY`], but only while there are members. An outage of Redis or of the data ends all permits, and the service
+/// must resume as soon as it is over.
+async fn wait_before_rejoining(members: &LockAnyRequest) {
+    let left_at = Instant::now();
+    while left_at.elapsed() < REJOIN_DELAY
+        && members.inspect().await.is_ok_and(|members| !members.is_empty())
+    {
+        sleep(REBALANCE_INTERVAL).await;
+    }
+}
+
+/// Keeps this member's share of the partitions, until its permit is lost.
 async fn serve(
     manager: &LockManager,
     members: &LockAnyRequest,
-    permit: LockGuard,
+    permit: &Arc<LockGuard>,
     handler: &Arc<impl Handler>,
-    consumers: &mut JoinSet<()>,
-) {
+) -> LossReason {
+    let mut consumers = JoinSet::new();
     let mut owned = BTreeMap::<String, Arc<LockGuard>>::new();
-    while permit.is_valid() && owned.values().all(|guard| guard.is_valid()) {
-        permit.report_progress();
+    loop {
+        if let Some(reason) = permit.loss().reason() {
+            return reason;
+        }
+        owned.retain(|_, guard| guard.is_valid());
         // After an error, the next iteration tries again.
-        let share = share(members, &permit).await.unwrap_or(owned.len());
+        let share = share(members, permit).await.unwrap_or(owned.len());
+        if share == 0 {
+            permit.report_progress(); // there is nothing to do
+        }
         let others = (0..PARTITIONS)
             .map(|n| format!("partition:{n}"))
             .filter(|key| !owned.contains_key(key));
@@ -77,7 +111,7 @@ async fn serve(
             && let Ok(guard) = renewed(manager.lock_any(others)).try_acquire().await
         {
             let guard = Arc::new(guard);
-            consumers.spawn(consume(Arc::downgrade(&guard), handler.clone()));
+            consumers.spawn(consume(Arc::downgrade(&guard), permit.clone(), handler.clone()));
             owned.insert(guard.key().to_owned(), guard);
         }
         while consumers.try_join_next().is_some() {}
@@ -93,10 +127,19 @@ async fn share(members: &LockAnyRequest, permit: &LockGuard) -> Option<usize> {
 }
 
 /// Consumes a partition until it is given up or lost. A partition that is given up is released after the current batch.
-async fn consume(guard: Weak<LockGuard>, handler: Arc<impl Handler>) {
-    while let Some(guard) = guard.upgrade().filter(|guard| guard.is_valid()) {
-        handler.handle(guard.key(), guard.fencing_token()).await;
-        guard.report_progress();
-        yield_now().await; // the handler may not have awaited anything
+async fn consume(guard: Weak<LockGuard>, permit: Arc<LockGuard>, handler: Arc<impl Handler>) {
+    while let Some(guard) = guard.upgrade() {
+        match guard.while_held(handler.handle(guard.key(), guard.fencing_token())).await {
+            Ok(Ok(())) => {
+                guard.report_progress();
+                permit.report_progress();
+                yield_now().await; // the handler may not have awaited anything
+            }
+            Ok(Err(error)) => {
+                eprintln!("a batch of {} has failed: {error}", guard.key());
+                sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return eprintln!("{error}"),
+        }
     }
 }

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use instance::Handler;
+use instance::{BatchResult, Handler};
 use redlatch::FencingToken;
 use shared::{Log, manager, nodes};
 use tokio::{sync::watch, time::sleep};
@@ -36,7 +36,7 @@ struct Worker {
 }
 
 impl Handler for Worker {
-    async fn handle(&self, partition: &str, token: FencingToken) {
+    async fn handle(&self, partition: &str, token: FencingToken) -> BatchResult {
         if self.hangs.load(Ordering::Relaxed) {
             pending::<()>().await;
         }
@@ -47,6 +47,7 @@ impl Handler for Worker {
                 *row = (token, self.name);
             }
         });
+        Ok(())
     }
 }
 
