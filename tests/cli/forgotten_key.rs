@@ -6,7 +6,9 @@ use crate::support::{Server, secs};
 #[tokio::test]
 async fn run_and_lead_refuse_program_as_key() {
     let servers = [Server::start()];
-    for key in ["sh", "nohup", "/bin/bash", "/usr/bin/env", "/usr/bin/python3.12"] {
+    let names = ["sh", "nohup", "sudo", "chronic", "cronic"];
+    let paths = ["/bin/bash", "/usr/bin/env", "/usr/bin/python3.12", "/usr/bin/sudo"];
+    for key in names.into_iter().chain(paths) {
         for subcommand in [&["-q", "run", "--once", "12h"][..], &["lead"]] {
             let ended = run_on(&servers, &[subcommand, &[key, "echo", "ran"]].concat()).await;
             ended.assert_code(64).assert_stderr(key).assert_stderr("comes before the command");

@@ -7,7 +7,7 @@ use super::Task;
 use crate::exit::Failure;
 
 /// Programs that start another program, and are not plausible names of a lock.
-const WRAPPERS: [&str; 5] = ["sh", "bash", "nice", "ionice", "nohup"];
+const WRAPPERS: [&str; 8] = ["sh", "bash", "nice", "ionice", "nohup", "sudo", "chronic", "cronic"];
 /// Programs whose bare names are plausible names of a lock, so only their absolute paths are refused.
 const INTERPRETERS: [&str; 8] = ["env", "dash", "zsh", "php", "perl", "ruby", "node", "python"];
 
@@ -51,12 +51,13 @@ mod tests {
 
     use super::*;
 
-    const PROGRAM: &str = "(sh|bash|nice|ionice|nohup|env|dash|zsh|php|perl|ruby|node|python)";
+    const PROGRAM: &str =
+        "(sh|bash|nice|ionice|nohup|sudo|chronic|cronic|env|dash|zsh|php|perl|ruby|node|python)";
     const VERSION: &str = r"(-?[0-9]{1,2}(\.[0-9]{1,2}){0,2})?";
 
     #[test]
     fn only_wrappers_are_programs_without_absolute_path() {
-        for key in ["sh", "bash", "nice", "ionice", "nohup"] {
+        for key in ["sh", "bash", "nice", "ionice", "nohup", "sudo", "chronic", "cronic"] {
             assert!(is_program(key), "{key}");
         }
         for key in ["", "/", "php", "env", "python3", "bash5", "jobs/sh", "/bin/sh/", "/a/php.1"] {
