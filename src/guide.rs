@@ -33,8 +33,10 @@ macro_rules! link_definitions {
             "[credentials]: crate::guide::passwords_and_certificates#credentials-that-change\n",
             "[cron]: crate::guide::cron\n",
             "[dashboard]: crate::guide::recipes#example-programs\n",
+            "[default user]: crate::guide::aof#aof-and-the-default-user\n",
             "[defaults]: crate::guide::configuration#settings-of-the-manager\n",
             "[drift]: crate::guide::configuration#clock-drift\n",
+            "[enabling AOF]: crate::guide::aof#enabling-aof\n",
             "[enough]: crate::guide::correctness#when-a-lock-is-enough\n",
             "[environment]: crate::guide::configuration#environment\n",
             "[errors]: crate::guide::using#errors\n",
@@ -142,6 +144,7 @@ chapters! {
     correctness "correctness.md"
     recipes "recipes.md"
     operations "operations.md"
+    aof "aof.md"
     moving "moving.md"
     cli "cli.md"
     cron "cron.md"

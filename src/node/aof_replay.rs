@@ -2,7 +2,7 @@
 //!
 //! Some versions replay the AOF's transactions with the ACL permissions of the user `default`, and drop the commands that
 //! it may not run. A script with several writes is stored as a transaction. See "AOF and the default user" in
-//! docs/operations.md.
+//! docs/aof.md.
 
 use redis::{Value, cmd};
 

@@ -99,7 +99,7 @@ pub(super) static PERSISTENCE: Check = Check {
     code: "persistence",
     severity: Severity::Warning,
     consequence: "when it restarts, it loses its locks and fencing counters, and a second owner can get a lock",
-    advice: "follow \"Enabling AOF\" in redlatch's docs/operations.md: other ways, such as only editing the config file, \
+    advice: "follow \"Enabling AOF\" in redlatch's docs/aof.md: other ways, such as only editing the config file, \
              can erase all data",
 };
 pub(super) static AOF_REPLAY: Check = Check {
@@ -107,7 +107,7 @@ pub(super) static AOF_REPLAY: Check = Check {
     severity: Severity::Warning,
     consequence: "even a clean restart can lose locks, fencing counters, done marks and other data, and a second owner \
                   can get a lock",
-    advice: "before the next restart, follow \"AOF and the default user\" in redlatch's docs/operations.md: other ways \
+    advice: "before the next restart, follow \"AOF and the default user\" in redlatch's docs/aof.md: other ways \
              can open the server or change its data",
 };
 pub(super) static REPLICAS: Check = Check {
@@ -189,7 +189,7 @@ pub(super) static AOF_REPLAY_UNCHECKED: Check = Check {
     code: "aof-replay-unchecked",
     severity: Severity::Unchecked,
     consequence: "if the user default is off or restricted, a restart of this version can lose locks and other data",
-    advice: "check manually: see \"AOF and the default user\" in redlatch's docs/operations.md",
+    advice: "check manually: see \"AOF and the default user\" in redlatch's docs/aof.md",
 };
 pub(super) static ACL_UNCHECKED: Check = Check {
     code: "rights-unchecked",

@@ -36,7 +36,7 @@ use crate::{
 /// | `cluster-server` | warning | a standalone URL names one server of a cluster, which may lack some hash slots |
 /// | `eviction` | warning | the policy is not `noeviction`, and `maxmemory` is set or not reported, so the server can evict locks |
 /// | `persistence` | warning; advice on a single node | no append-only file and no `restart_quarantine` |
-/// | `aof-replay` | warning | this version can replay its append-only file as [the user `default`](crate::guide::operations#aof-and-the-default-user), which may not write the locks or run `SELECT` |
+/// | `aof-replay` | warning | this version can replay its append-only file as [the user `default`](crate::guide::aof#aof-and-the-default-user), which may not write the locks or run `SELECT` |
 /// | `replicas` | warning; advice for a cluster or under Sentinel | a failover to a replica can lose locks |
 /// | `clock` | warning | a clock differs by more than a second from this machine's or another node's |
 /// | `notice-rights` | warning | the user may not publish or subscribe to releases, so waiters wait longer |

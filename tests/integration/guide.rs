@@ -121,9 +121,10 @@ fn every_image_is_inlined_in_rustdoc() {
     assert!(svgs.len() > 2);
 }
 
-/// Returns the rules that follow `ACL SETUSER {start}` in `docs/operations.md`.
+/// Returns the rules that follow `ACL SETUSER {start}` in `docs/operations.md` or `docs/aof.md`.
 pub(crate) fn acl_rules_after(start: &str) -> Vec<&'static str> {
-    let manual = include_str!("../../docs/operations.md");
+    let manual =
+        concat!(include_str!("../../docs/operations.md"), include_str!("../../docs/aof.md"));
     let (_, rest) = manual.split_once(&format!("ACL SETUSER {start} ")).unwrap();
     rest.split(['`', '\r', '\n']).next().unwrap().split(' ').collect()
 }
