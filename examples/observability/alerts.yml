@@ -16,7 +16,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has lost a lock under its work: {{ $labels.reason }} {{ $labels.label }}"
-          description: "A lock with max_hold ends so on purpose. Otherwise check that the resource refuses old fencing tokens, and look for outages and paused machines."
+          description: "max_hold and progress_timeout end a lock on purpose. Otherwise check that the resource refuses old fencing tokens, and look for outages and paused machines."
 
       - alert: RedlatchUnavailable
         expr: |

@@ -29,8 +29,8 @@ pub struct LockTicket {
     pub(crate) owner_token: OwnerToken,
     pub(crate) fencing_token: FencingToken,
     pub(crate) ttl: Duration,
-    /// Identifies which of the owner's locks this is. `None` in tickets from [`LockTicket::new`], and in tickets that
-    /// were serialized before this field was added.
+    /// Identifies which of the owner's locks this is. `None` in tickets from [`LockTicket::new`], and in serialized
+    /// tickets that lack this field.
     #[cfg_attr(feature = "serde", serde(default, deserialize_with = "attempt_if_any"))]
     pub(crate) attempt: Option<AttemptId>,
 }
