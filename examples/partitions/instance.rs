@@ -6,8 +6,11 @@
 //! - If the batches of one partition hang or keep failing, its lock expires. That cancels the batch, and the partition is taken again.
 //! - If that is so for all partitions of an instance, its permit expires too. It leaves, and the other members take over.
 //!
-//! Two costs remain. A broken instance returns after [`REJOIN_DELAY`], and stalls its share again until its permit expires. And
-//! a panic in a handler stalls its partition like a hang.
+//! These costs remain:
+//!
+//! - A broken instance returns after [`REJOIN_DELAY`], and stalls its share again until its permit expires.
+//! - A panic in a handler stalls its partition like a hang.
+//! - A partition does not move while its instance succeeds with another one, even if it fails only in that instance.
 #![allow(clippy::print_stderr, reason = "a service would log its errors")]
 
 use std::{
@@ -92,6 +95,7 @@ async fn serve(
 ) -> LossReason {
     let mut consumers = JoinSet::new();
     let mut owned = BTreeMap::<String, Arc<LockGuard>>::new();
+    let mut has_work = false;
     loop {
         if let Some(reason) = permit.loss().reason() {
             return reason;
@@ -99,8 +103,10 @@ async fn serve(
         owned.retain(|_, guard| guard.is_valid());
         // After an error, the next iteration tries again.
         let share = share(members, permit).await.unwrap_or(owned.len());
-        if share == 0 {
-            permit.report_progress(); // there is nothing to do
+        // There is nothing to do without a share, or while the previous owners of that share finish their batches.
+        has_work = share > 0 && (has_work || !owned.is_empty());
+        if !has_work {
+            permit.report_progress();
         }
         let others = (0..PARTITIONS)
             .map(|n| format!("partition:{n}"))

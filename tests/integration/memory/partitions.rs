@@ -257,6 +257,20 @@ async fn instance_that_has_left_returns_at_once_if_all_others_shut_down() {
     service.assert_spread_after(REBALANCE_TIME, &[0, 0, 6]).await;
 }
 
+/// Half of the partitions stay locked for longer than a permit lasts without a report, as during a previous owner's slow batch.
+#[tokio::test(start_paused = true)]
+async fn instance_that_waits_for_its_first_partition_stays_member() {
+    let mut service = Service::new(1);
+    let previous = LockManager::single(service.servers[0].add_client().0).build().unwrap();
+    let held = previous.lock_all(["partition:0", "partition:1", "partition:2"]).await.unwrap();
+    service.join();
+    sleep(REBALANCE_TIME).await;
+    service.join();
+    sleep(2 * EXPIRY_TIME).await;
+    held.release().await.unwrap();
+    service.assert_spread_after(REBALANCE_TIME, &[3, 3]).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn instance_without_share_stays_member() {
     let mut service = Service::start(1).await;
