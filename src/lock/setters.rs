@@ -14,7 +14,8 @@ macro_rules! setters {
         /// Sets how long Redis keeps the lock unless it is extended. Default: the manager's TTL, which is 30 seconds.
         ///
         /// The TTL is also the longest time that other clients wait if the holder crashes. **Setting it turns
-        /// [implied renewal](crate::guide::using#renewal) off,** so work that takes longer needs [`auto_renew`](Self::auto_renew).
+        /// [implied renewal](crate::guide::using#renewal) off,** so work that takes longer needs an option such as
+        /// [`auto_renew`](Self::auto_renew).
         ///
         /// The TTL must be between 1 ms and 24 h, and longer than the [clock drift
         /// allowance](crate::LockManagerBuilder::clock_drift), which by default is 1 % of the TTL plus 2 ms. Otherwise
@@ -217,8 +218,8 @@ macro_rules! setters {
         /// see [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         ///
-        /// Tasks that the callback spawns run on the runtime on which you call this method, and so not at all if that runtime has
-        /// ended. If you call it outside any runtime, they run on that of the background task.
+        /// Tasks that the callback spawns run on the runtime on which you call this method, if there is one. They wait while that
+        /// runtime is stalled, and do not run at all if it has ended.
         ///
         /// The callback can outlive the lock. If it sends to a channel, stop the receiver on [`loss`](crate::LockGuard::loss),
         /// and do not wait for the channel to close.
@@ -249,8 +250,8 @@ macro_rules! setters {
         /// lost with the reason `Expired`. So a holder that hangs blocks others for at most `max_hold`. The limit does
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
-        /// A `max_hold` below the TTL lowers that TTL. If the request or the manager has a [`ttl`](Self::ttl), acquiring fails
-        /// with [`Error::Config`](crate::Error::Config) instead.
+        /// If `max_hold` is below a [`ttl`](Self::ttl) that the request or the manager has set, acquiring fails with
+        /// [`Error::Config`](crate::Error::Config). Any other TTL is lowered to `max_hold`.
         ///
         /// ```
         /// # use std::time::Duration;
