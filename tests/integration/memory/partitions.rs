@@ -183,6 +183,19 @@ async fn partitions_of_broken_instance_move_until_it_is_repaired() {
     }
 }
 
+/// Each instance has one partition. The time of the fault decides whether its lock or the permit expires first.
+#[tokio::test(start_paused = true)]
+async fn partitions_of_broken_instance_move_in_time_whichever_lock_expires_first() {
+    for step in 0..7 {
+        let mut service = Service::start(1).await;
+        (0..3).for_each(|_| service.join());
+        sleep(REBALANCE_TIME + step * TTL / 20).await;
+        service.instances[5].set_fault_rule(|_| Some(BatchFault::Error));
+        sleep(EXPIRY_TIME + REBALANCE_TIME).await;
+        assert_eq!(service.served_count(), PARTITIONS, "{step}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn partition_goes_on_after_one_batch_with_fault() {
     for (node_count, fault) in BATCH_FAULTS {
