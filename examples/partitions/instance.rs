@@ -1,7 +1,8 @@
 //! One instance of a service that consumes its share of the partitions.
 //!
 //! Each instance holds a permit of a semaphore, which makes it a *member*, and a lock for each of its partitions. It computes its
-//! share from the list of members. Only a batch that succeeds counts as progress, both for its partition's lock and for the permit:
+//! share from the list of members. Once it has work, only a batch that succeeds counts as progress, both for its partition's
+//! lock and for the permit:
 //!
 //! - If the batches of one partition hang or keep failing, its lock expires. That cancels the batch, and the partition is taken again.
 //! - If that is so for all partitions of an instance, its permit expires too. It leaves, and the other members take over.
@@ -103,22 +104,29 @@ async fn serve(
         owned.retain(|_, guard| guard.is_valid());
         // After an error, the next iteration tries again.
         let share = share(members, permit).await.unwrap_or(owned.len());
-        // There is nothing to do without a share, or while the previous owners of that share finish their batches.
         has_work = share > 0 && (has_work || !owned.is_empty());
-        if !has_work {
+        if share == 0 {
             permit.report_progress();
         }
-        let others = (0..PARTITIONS)
-            .map(|n| format!("partition:{n}"))
-            .filter(|key| !owned.contains_key(key));
         if owned.len() > share {
             owned.pop_last();
-        } else if owned.len() < share
-            && let Ok(guard) = renewed(manager.lock_any(others)).try_acquire().await
-        {
-            let guard = Arc::new(guard);
-            consumers.spawn(consume(Arc::downgrade(&guard), permit.clone(), handler.clone()));
-            owned.insert(guard.key().to_owned(), guard);
+        } else if owned.len() < share {
+            let others = (0..PARTITIONS)
+                .map(|n| format!("partition:{n}"))
+                .filter(|key| !owned.contains_key(key));
+            match renewed(manager.lock_any(others)).try_acquire().await.map(Arc::new) {
+                Ok(guard) => {
+                    let consumer = consume(Arc::downgrade(&guard), permit.clone(), handler.clone());
+                    consumers.spawn(consumer);
+                    owned.insert(guard.key().to_owned(), guard);
+                }
+                Err(error) if !error.is_contended() => {
+                    eprintln!("cannot take a partition: {error}");
+                }
+                // A new member has nothing to do while the previous owners finish their batches.
+                Err(_) if !has_work => permit.report_progress(),
+                Err(_) => {}
+            }
         }
         while consumers.try_join_next().is_some() {}
         sleep(REBALANCE_INTERVAL).await;

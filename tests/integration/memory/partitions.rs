@@ -1,4 +1,4 @@
-//! The instances of the example `partitions`, on in-memory nodes with a paused clock.
+//! The instances of the example `partitions`, mostly on in-memory nodes with a paused clock.
 
 #[path = "../../../examples/partitions/instance.rs"]
 mod instance;
@@ -14,7 +14,7 @@ use redlatch::{Faults, FencingToken, LockManager, Node};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{millis, secs};
+use crate::support::{Server, eventually, millis, secs};
 
 const BATCH_TIME: Duration = millis(50);
 /// Enough for an instance to take or give up all partitions, and less than a lock needs to expire.
@@ -96,6 +96,10 @@ impl Service {
 
     fn join(&mut self) {
         let (nodes, faults): (Vec<_>, _) = self.servers.iter().map(Faults::add_client).unzip();
+        self.join_with(nodes, faults);
+    }
+
+    fn join_with(&mut self, nodes: Vec<Node>, faults: Vec<Faults>) {
         let (index, writes) = (self.instances.len(), self.writes.clone());
         let worker = Arc::new(Worker { index, writes, fault_rule: Mutex::new(Box::new(|_| None)) });
         let manager = LockManager::quorum(nodes).build().unwrap();
@@ -306,4 +310,17 @@ async fn instance_that_was_cut_off_joins_again() {
         service.instances[0].faults.iter().for_each(Faults::up);
         service.assert_spread_after(TTL + REBALANCE_TIME, &[2, 2, 2]).await;
     }
+}
+
+#[tokio::test]
+async fn instance_that_may_not_lock_partitions_leaves() {
+    let (server, mut service) = (Server::start(), Service::new(0));
+    let url = server.create_user("member", "secret", &["+@all", "~*partitions:members*"]);
+    service.join_with(vec![Node::open(url).unwrap()], Vec::new());
+    eventually("the instance is a member", async || !server.lock_keys().is_empty()).await;
+    service.join_with(vec![Node::open(server.url()).unwrap()], Vec::new());
+    eventually("the other instance serves all partitions", async || {
+        service.writes.lock().unwrap().len() == PARTITIONS
+    })
+    .await;
 }
