@@ -251,7 +251,7 @@ macro_rules! setters {
         /// not apply to an explicit [`extend`](crate::LockGuard::extend).
         ///
         /// If `max_hold` is below a [`ttl`](Self::ttl) that the request or the manager has set, acquiring fails with
-        /// [`Error::Config`](crate::Error::Config). Any other TTL is lowered to `max_hold`.
+        /// [`Error::Config`](crate::Error::Config). Without such a `ttl`, the TTL is at most `max_hold`.
         ///
         /// ```
         /// # use std::time::Duration;

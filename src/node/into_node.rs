@@ -94,7 +94,7 @@ impl From<deadpool_redis::sentinel::Pool> for Node {
     label = "expected a URL, a `Node`, a `redis::Client` or a `deadpool_redis` pool",
     note = "a pool must come from deadpool-redis 0.23 and a client from redis 1; `cargo tree -d` shows if you have another version",
     note = "pools and clients need redlatch's feature `deadpool`, and pools for a cluster or Sentinel also need `cluster` or `sentinel`",
-    note = "passing the server's URL works with any version"
+    note = "passing the server's URL works beside any other major version of redis"
 )]
 pub trait IntoNode: sealed::Sealed {
     /// Converts the value into a node.
