@@ -150,8 +150,7 @@ async fn instance_that_joins_gets_its_share_of_partitions() {
         service.join();
         sleep(REBALANCE_TIME).await;
         // Which instances take the remainder depends on their permits.
-        let mut spread = [0; 4];
-        service.writes.lock().unwrap().values().for_each(|write| spread[write.1] += 1);
+        let spread = service.spread();
         assert!(spread.iter().all(|count| (1..=2).contains(count)), "{spread:?}");
         service.assert_spread_after(Duration::ZERO, &spread).await;
     }
