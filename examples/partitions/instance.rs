@@ -96,7 +96,8 @@ async fn serve(
 ) -> LossReason {
     let mut consumers = JoinSet::new();
     let mut owned = BTreeMap::<String, Arc<LockGuard>>::new();
-    let mut has_work = false;
+    // Stays true when the locks expire. Otherwise a broken instance would count as new again, and would keep its permit.
+    let mut has_had_partition = false;
     loop {
         if let Some(reason) = permit.loss().reason() {
             return reason;
@@ -104,7 +105,8 @@ async fn serve(
         owned.retain(|_, guard| guard.is_valid());
         // After an error, the next iteration tries again.
         let share = share(members, permit).await.unwrap_or(owned.len());
-        has_work = share > 0 && (has_work || !owned.is_empty());
+        has_had_partition = share > 0 && (has_had_partition || !owned.is_empty());
+        // A member without a share has nothing to do.
         if share == 0 {
             permit.report_progress();
         }
@@ -124,7 +126,7 @@ async fn serve(
                     eprintln!("cannot take a partition: {error}");
                 }
                 // A new member has nothing to do while the previous owners finish their batches.
-                Err(_) if !has_work => permit.report_progress(),
+                Err(_) if !has_had_partition => permit.report_progress(),
                 Err(_) => {}
             }
         }
@@ -153,7 +155,10 @@ async fn consume(guard: Weak<LockGuard>, permit: Arc<LockGuard>, handler: Arc<im
                 eprintln!("a batch of {} has failed: {error}", guard.key());
                 sleep(RETRY_DELAY).await;
             }
-            Err(error) => return eprintln!("{error}"),
+            Err(lost) => {
+                eprintln!("{lost}");
+                return;
+            }
         }
     }
 }

@@ -89,8 +89,8 @@ impl RenewalConfig {
         }
     }
 
-    /// Sets `on_event` to call `callback` in the context of the current runtime, if there is one. Otherwise the tasks that it spawns
-    /// could land on the dedicated thread, where they would end with the manager, and could block its renewals.
+    /// Sets `on_event` to call `callback` in the context of the current runtime, if there is one. That keeps the tasks that it spawns
+    /// off the dedicated thread, where they would end with the manager, and could block its renewals.
     pub(crate) fn set_callback(
         &mut self,
         callback: impl Fn(&RenewalEvent) + Send + Sync + 'static,
