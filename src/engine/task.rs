@@ -8,6 +8,7 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use futures_util::{
@@ -16,8 +17,11 @@ use futures_util::{
 };
 use tokio::{
     runtime::{self, Handle},
-    sync::{mpsc, oneshot},
-    time::{Instant, sleep_until},
+    sync::{
+        mpsc::{self, error::TrySendError},
+        oneshot,
+    },
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{Engine, registry::Registry, renewal::Scheduler};
@@ -33,10 +37,14 @@ use crate::{
     targets,
 };
 
+/// After this delay, others do the work that is queued for the background task. Its runtime may never run again, and the work
+/// keeps ended locks in memory.
+const MAX_TASK_DELAY: Duration = Duration::from_secs(1);
+
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
 struct Task {
-    /// The locks for which renewal has started.
-    inbox: mpsc::UnboundedReceiver<Arc<Claim>>,
+    /// Wakes the task when the registry has a new request for timers.
+    inbox: mpsc::Receiver<()>,
     pub(super) engine: Weak<Engine>,
     registry: Arc<Registry>,
     /// The runtime that the task runs on.
@@ -78,7 +86,8 @@ async fn run(mut task: Task) {
             // Polled first so that a flood of releases cannot delay renewals. Its work per poll is bounded.
             batch = scheduler.next() => batches.push(AssertUnwindSafe(batch).catch_unwind()),
             received = task.inbox.recv(), if is_inbox_open => match received {
-                Some(claim) => scheduler.add(&claim),
+                // The next call of `scheduler.next` takes the requests.
+                Some(()) => {}
                 None => {
                     is_inbox_open = false;
                     registry.enable_settle_notifications();
@@ -105,7 +114,7 @@ pub(super) struct Runtimes {
 /// The sending side of the background task's channel.
 #[derive(Debug)]
 struct Inbox {
-    sender: mpsc::UnboundedSender<Arc<Claim>>,
+    sender: mpsc::Sender<()>,
     slot: Arc<TaskSlot>,
     /// The runtime that the task runs on.
     runtime: runtime::Id,
@@ -158,14 +167,13 @@ impl Engine {
         // Under the mutex, so that a move either finds this task, or has already selected the thread.
         let selected = self.settings.background.selected_runtime();
         let runtime = selected.as_ref().unwrap_or(runtime);
-        let (sender, receiver) = mpsc::unbounded_channel();
+        let (sender, receiver) = mpsc::channel(1);
         // The claims own user callbacks, whose destructors must not run under the mutex. So `claims` is kept until
         // after the unlock below.
         let claims = self.registry.open_claims();
         for claim in &claims {
             if claim.was_held() && !claim.is_withdrawn() && claim.schedule.reset_timers() {
-                // Cannot fail: `receiver` is still in scope.
-                let _sent = sender.send(claim.clone());
+                self.registry.request_timers(claim);
             }
         }
         let task = SlotTask::new(run(Task {
@@ -238,9 +246,37 @@ impl Engine {
         runtimes.inbox().is_some() || !runtimes.known_runtimes.is_empty()
     }
 
-    /// Sends a lock to the background task. Returns `false` if the task is not running.
-    pub(super) fn send_to_task(&self, claim: &Arc<Claim>) -> bool {
-        lock(&self.runtimes).inbox().is_some_and(|inbox| inbox.sender.send(claim.clone()).is_ok())
+    /// Wakes the background task. Returns `false` if it is not running.
+    pub(super) fn wake_task(&self) -> bool {
+        // A full inbox has already woken the task.
+        let wake = |inbox: &Inbox| inbox.sender.try_send(()) != Err(TrySendError::Closed(()));
+        lock(&self.runtimes).inbox().is_some_and(wake)
+    }
+
+    /// Queues the logged loss of `claim` for `on_renewal`, if there is such a callback. If the background task is on another
+    /// runtime, a standby task on this one passes the loss on after [`MAX_TASK_DELAY`].
+    pub(super) fn queue_loss_event(&self, claim: &Arc<Claim>) {
+        if claim.schedule.callback().is_none() {
+            return;
+        }
+        self.registry.queue_loss_event(claim);
+        if let Some(runtime) = self.settings.background.runtime()
+            && self.task_runtime() != Some(runtime.id())
+        {
+            let registry = Arc::downgrade(&self.registry);
+            rt::spawn(&runtime, async move {
+                sleep(MAX_TASK_DELAY).await;
+                registry.upgrade().iter().for_each(|registry| registry.emit_queued_losses());
+            });
+        }
+    }
+
+    /// Resends the releases that are due, if one has waited for [`MAX_TASK_DELAY`]. A caller that awaits a release does that
+    /// too, but a program may only drop its guards.
+    pub(super) fn retry_releases_if_task_is_late(&self) {
+        if self.registry.next_retry_at().is_some_and(|due| due + MAX_TASK_DELAY <= clock::now()) {
+            self.registry.retry_due_releases();
+        }
     }
 
     /// Warns about the first lock that is dropped when no runtime is left to release it.

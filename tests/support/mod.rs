@@ -4,6 +4,7 @@ mod error_chain;
 mod events;
 mod fixture;
 pub(crate) mod frames;
+pub(crate) mod idle_task;
 mod monitor;
 mod no_runtime;
 mod notices;

@@ -1,10 +1,11 @@
-//! Renewed locks on Cluster and Sentinel, while their runtime is blocked.
+//! Renewed locks on Cluster and Sentinel, while their runtime is blocked or idle.
 
 use redlatch::{LockManager, Node};
 use tokio::time::sleep;
 
 use crate::cluster_fixture::Cluster;
 use crate::sentinel_fixture::Sentinels;
+use crate::support::idle_task::assert_released_locks_are_freed;
 use crate::support::stall::{
     STALL_TTL, assert_acquires_cancelled_during_stall_leave_no_keys, assert_lock_outlives_stall,
     block_until_next_renewal, renewed,
@@ -75,4 +76,10 @@ async fn cluster_acquires_cancelled_during_stall_leave_no_keys() {
     let cluster = Cluster::with_masters(3);
     let manager = cluster.manager();
     assert_acquires_cancelled_during_stall_leave_no_keys(&manager, || cluster.lock_keys()).await;
+}
+
+#[test]
+fn cluster_locks_released_beside_idle_runtime_are_freed() {
+    let cluster = Cluster::with_masters(3);
+    assert_released_locks_are_freed(&cluster.manager());
 }

@@ -9,8 +9,8 @@ mod other_guards;
 mod release;
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
-    mem,
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map::Entry},
+    iter, mem,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -139,6 +139,25 @@ impl Registry {
         lock(&self.state).claims.get(id).cloned()
     }
 
+    /// Records that the background task must set the timers of `claim`, if that is still open.
+    pub(super) fn request_timers(&self, claim: &Claim) {
+        let claims = &mut lock(&self.state).claims;
+        if claims.get(claim.id).is_some() {
+            claims.timer_requests.insert(claim.id);
+        }
+    }
+
+    pub(super) fn has_timer_requests(&self) -> bool {
+        !lock(&self.state).claims.timer_requests.is_empty()
+    }
+
+    /// Removes up to `limit` requests for timers, and returns their claims.
+    pub(super) fn take_timer_requests(&self, limit: usize) -> Vec<Arc<Claim>> {
+        let ClaimIndex { by_id, timer_requests, .. } = &mut lock(&self.state).claims;
+        let ids = iter::from_fn(|| timer_requests.pop_first()).take(limit);
+        ids.filter_map(|id| by_id.get(&id).cloned()).collect()
+    }
+
     /// Settles a claim for which no more commands will be sent: removes it and wakes the tasks that await its release.
     pub(super) fn settle(&self, claim: &Claim) {
         claim.finish();
@@ -178,12 +197,10 @@ impl Registry {
             .collect()
     }
 
-    /// Leaves it to the background task to pass the logged loss of `claim` to `on_renewal`, if there is such a callback.
+    /// Leaves it to the background task to pass the logged loss of `claim` to `on_renewal`.
     pub(super) fn queue_loss_event(&self, claim: &Arc<Claim>) {
-        if claim.schedule.callback().is_some() {
-            lock(&self.state).pending_losses.push(claim.clone());
-            self.changed.notify_waiters();
-        }
+        lock(&self.state).pending_losses.push(claim.clone());
+        self.changed.notify_waiters();
     }
 
     /// Passes the queued losses to their callbacks.
@@ -283,6 +300,9 @@ struct ClaimIndex {
     by_id: BTreeMap<u64, Arc<Claim>>,
     /// The sorted IDs of the claims on each key. There is rarely more than one.
     by_key: HashMap<Arc<str>, SmallList<u64>>,
+    /// The IDs of the claims whose timers the background task has yet to set. A request is removed with its claim, so none
+    /// accumulate while that task's runtime is idle.
+    timer_requests: BTreeSet<u64>,
 }
 
 impl ClaimIndex {
@@ -303,6 +323,7 @@ impl ClaimIndex {
             }
         }
         self.by_id.remove(&claim.id);
+        self.timer_requests.remove(&claim.id);
     }
 
     fn get(&self, id: u64) -> Option<&Arc<Claim>> {

@@ -199,6 +199,33 @@ async fn timers_of_released_locks_are_swept_incrementally() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn timer_requests_beyond_one_pass_are_served_without_another_wakeup() {
+    let (mut fixture, mut guards) = (Fixture { interval: TTL / 3, ..Fixture::new(1) }, Vec::new());
+    for n in 0..3 * MAX_LOCKS_PER_PASS {
+        guards.push(fixture.lock(&n.to_string(), TTL, |_, _| {}).await);
+    }
+    // Lets the manager's own task run first, so that it takes none of the requests.
+    sleep(SECOND).await;
+    guards.iter().for_each(|guard| fixture.scheduler.registry.request_timers(guard.claim()));
+    assert!(fixture.scheduler.take_due_batch(clock::now()).is_none());
+    assert_eq!(fixture.scheduler.renewal_timers.len(), MAX_LOCKS_PER_PASS);
+    assert!(fixture.next_batch().await.is_none());
+    assert_eq!(fixture.scheduler.renewal_timers.len(), guards.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_request_ends_with_its_claim() {
+    let fixture = Fixture::new(1);
+    let guard = fixture.lock("k", TTL, |_, _| {}).await;
+    let (registry, claim) = (&fixture.scheduler.registry, guard.claim().clone());
+    registry.request_timers(&claim);
+    guard.forget();
+    assert!(!registry.has_timer_requests());
+    registry.request_timers(&claim);
+    assert!(!registry.has_timer_requests());
+}
+
 /// The locks that have been due the longest are not necessarily the first to expire.
 #[tokio::test(start_paused = true)]
 async fn backlog_is_renewed_in_order_of_expiry() {

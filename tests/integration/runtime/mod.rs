@@ -11,6 +11,7 @@ mod dedicated;
 mod drop_order;
 mod drops;
 mod idle_runtime;
+mod idle_task;
 mod overdue;
 mod plain_threads;
 mod progress;

@@ -1,0 +1,56 @@
+//! The background task is on a runtime that never runs again. Work that is queued for it must not keep ended locks in memory.
+
+use redlatch::{LockManager, LossReason};
+
+use crate::support::idle_task::{
+    LiveLocks, assert_released_locks_are_freed, idle_and_running_runtime,
+};
+use crate::support::{Events, Fixture, MAX_WAIT, block_until, everywhere_outside, pool_node};
+
+everywhere_outside!(released_locks_are_freed, loss_found_by_release_is_reported_and_freed);
+
+fn released_locks_are_freed(fixture: Fixture) {
+    assert_released_locks_are_freed(&fixture.manager());
+}
+
+#[test]
+fn released_locks_of_pool_are_freed() {
+    let fixture = Fixture::with_servers(1);
+    let builder = LockManager::single(pool_node(&fixture.servers()[0].url()));
+    assert_released_locks_are_freed(&builder.node_timeout(MAX_WAIT).build().unwrap());
+}
+
+#[cfg(feature = "test-util")]
+#[test]
+fn later_drops_resend_failed_release_and_free_its_lock() {
+    let (node, faults) = redlatch::Node::in_memory_with_faults();
+    let (manager, live) = (LockManager::single(node).build().unwrap(), LiveLocks::default());
+    let (_idle, running) = idle_and_running_runtime(&manager);
+    running.block_on(async {
+        let guard = live.track(manager.lock("k").ttl(crate::support::LONG_TTL)).await.unwrap();
+        faults.down();
+        drop(guard);
+        faults.up();
+        crate::support::eventually("the release is resent", async || {
+            drop(manager.lock("other").await.unwrap());
+            !manager.inspect("k").await.unwrap().is_held()
+        })
+        .await;
+    });
+    live.wait_until_freed();
+}
+
+fn loss_found_by_release_is_reported_and_freed(fixture: Fixture) {
+    let (manager, live, events) = (fixture.manager(), LiveLocks::default(), Events::default());
+    let (_idle, running) = idle_and_running_runtime(&manager);
+    for request in [live.track(manager.lock("a")), manager.lock("b").on_renewal(events.callback())]
+    {
+        running.block_on(async {
+            let guard = request.auto_renew().await.unwrap();
+            manager.release(guard.key(), guard.owner_token()).await.unwrap();
+            assert!(guard.release().await.unwrap_err().is_not_held());
+        });
+    }
+    block_until("the loss is reported", || events.losses() == [LossReason::Taken]);
+    live.wait_until_freed();
+}
