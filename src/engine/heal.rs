@@ -70,8 +70,15 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     let shared_queue = if is_renewed { renewed } else { others };
     let mut queue = lock(shared_queue);
     if queue.task_count == MAX_TASKS {
-        if queue.waiting.len() < MAX_QUEUED {
-            queue.waiting.push_back(job);
+        let waiting = &mut queue.waiting;
+        // The tasks may be stuck on an idle runtime, and a job keeps the memory of its ended lock allocated. Prune only when the
+        // queue is full, and then leave room, so that the amortised cost is constant.
+        if waiting.len() == waiting.capacity() {
+            waiting.retain(|job| job.claim.strong_count() > 0);
+            waiting.reserve(waiting.len());
+        }
+        if waiting.len() < MAX_QUEUED {
+            waiting.push_back(job);
         }
         return;
     }
@@ -213,4 +220,32 @@ async fn touch(
         quorum.wait_for(claim, Condition::NodeOutcome { node, round }, Some(deadline)).await;
     }
     Some(round)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use crate::{LockManager, Node};
+
+    /// The healing tasks of renewed locks are on the background task's runtime, which is idle here.
+    #[test]
+    fn jobs_of_ended_locks_do_not_accumulate_while_tasks_are_stuck() {
+        let nodes = [(); 3].map(|()| Node::in_memory());
+        let manager = LockManager::quorum(nodes.clone()).build().unwrap();
+        let rival = LockManager::single(nodes[2].clone()).ttl(Duration::from_hours(1));
+        let [idle, running] =
+            [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
+        drop(idle.block_on(manager.lock("first").acquire()).unwrap());
+        running.block_on(async {
+            rival.build().unwrap().lock("k").await.unwrap().forget();
+            for _ in 0..2 * MAX_TASKS {
+                manager.lock("k").run(async |_| ()).await.unwrap();
+            }
+        });
+        let queue = lock(&manager.engine().quorum.heal_queues.renewed);
+        assert_eq!(queue.task_count, MAX_TASKS);
+        assert!(queue.waiting.len() < 10, "{} jobs are left", queue.waiting.len());
+    }
 }
