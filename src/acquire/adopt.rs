@@ -1,9 +1,9 @@
-//! Creates a guard for a lock that already exists on the nodes.
+//! Takes over or extends a lock that already exists on the nodes.
 //!
 //! Adoption verifies the lock on a majority, extends it and holds it. A ticket names the lock; joining first looks up the
-//! lock that an owner token holds.
+//! lock that an owner token holds. An extend by owner token does the same lookup, and omits the last step.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
@@ -195,9 +195,51 @@ pub(crate) async fn adopt_ticket(engine: &Arc<Engine>, ticket: LockTicket) -> Re
     Ok(claim_guard)
 }
 
-/// Verifies that a majority has the claim's owner token, attempt ID and exact fencing token, extends the lock on those
-/// nodes, and turns the claim into a held lock. The owner token and attempt ID alone are not enough, because another
-/// client may have held the lock since the claim's fencing token was issued.
+/// Extends the exclusive lock that `owner` holds on `key`. Returns how long it is now valid.
+///
+/// The claim is never held. So it cannot release the lock, does not keep the drop of a guard from releasing it, and does not
+/// count as a lock in metrics and spans.
+pub(crate) async fn extend_by_owner(
+    engine: &Arc<Engine>,
+    key: String,
+    owner: &OwnerToken,
+    ttl: Duration,
+) -> Result<Duration> {
+    let settings = &engine.settings;
+    let build_key = |is_unfenced| engine.build_key(key.clone(), settings.fencing(is_unfenced));
+    // An unfenced manager may lack the permission to read the fence, and a generated owner token belongs to only one attempt.
+    let skips_lookup = settings.unfenced && owner.looks_generated();
+    let lookup_key = Arc::new(build_key(skips_lookup)?);
+    settings.check_ttl(ttl)?;
+    engine.check_runtime()?;
+    engine.check_open()?;
+    if owner.mark().is_some() {
+        return Err(Error::not_held(&key));
+    }
+    let (token, attempt_id) = if skips_lookup {
+        (0, AttemptId::EMPTY)
+    } else {
+        let existing = find_existing_lock(engine, &lookup_key, owner, None).await?;
+        existing.map(|lock| (lock.token, lock.attempt_id)).ok_or_else(|| Error::not_held(&key))?
+    };
+    let grant = Grant { token, ttl, started: clock::now() };
+    let options = ClaimOptions::new(Origin::Adopted, None, None);
+    let claim_guard =
+        engine.register_claim(build_key(token == 0)?.into(), owner.clone(), attempt_id, options)?;
+    verify_and_extend(&claim_guard, &grant, None).await?;
+    let result =
+        claim_guard.claim().update(|state, now| match state.initial_deadline(token, now) {
+            Some(valid_until) => Ok(valid_until - now),
+            None if state.is_ended_locally() => Err(Error::not_held(&key)),
+            None => {
+                Err(Error::ValidityExpired { key: key.clone(), ttl, elapsed: now - grant.started })
+            }
+        });
+    claim_guard.disarm();
+    result.inspect(|_| logging::debug!(target: targets::LOCK, key, ?ttl, "lock extended"))
+}
+
+/// Verifies and extends the claim's lock, and turns the claim into a held lock.
 ///
 /// If this fails or is cancelled before the lock is held, nothing is released: the lock may belong to another guard.
 async fn adopt(
@@ -206,6 +248,25 @@ async fn adopt(
     caller_span: &Span,
     deadline: Option<Instant>,
 ) -> Result<ClaimGuard> {
+    verify_and_extend(&claim_guard, &grant, deadline).await?;
+    if let Err(error) = claim_guard.hold(grant, caller_span) {
+        let claim = claim_guard.claim();
+        let is_ended = claim.read(ClaimState::is_ended_locally);
+        let error = if is_ended { Error::not_held(claim.key()) } else { error };
+        claim_guard.disarm();
+        return Err(error);
+    }
+    Ok(claim_guard)
+}
+
+/// Verifies that a majority has the claim's owner token, attempt ID and exact fencing token, and extends the lock on those
+/// nodes. The owner token and attempt ID alone are not enough, because another client may have held the lock since the
+/// claim's fencing token was issued.
+async fn verify_and_extend(
+    claim_guard: &ClaimGuard,
+    grant: &Grant,
+    deadline: Option<Instant>,
+) -> Result<()> {
     let engine = claim_guard.engine();
     let claim = claim_guard.claim();
     let quorum = &engine.quorum;
@@ -230,13 +291,7 @@ async fn adopt(
         }
         return Err(summary.into_error(claim.key()));
     }
-    if let Err(error) = claim_guard.hold(grant, caller_span) {
-        let is_ended = claim.read(ClaimState::is_ended_locally);
-        let error = if is_ended { Error::not_held(claim.key()) } else { error };
-        claim_guard.disarm();
-        return Err(error);
-    }
-    Ok(claim_guard)
+    Ok(())
 }
 
 #[cfg(test)]

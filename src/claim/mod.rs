@@ -328,7 +328,7 @@ impl Claim {
         span
     }
 
-    /// Withdraws the claim without a release, so the key stays. The touch that marks the lock as held may still be sent.
+    /// Withdraws the claim without a release, so the key stays. [`ClaimState::may_send`] has the touches that may still be sent.
     pub(crate) fn forget(&self) -> Span {
         lock(&self.inner).state.is_forgotten = true;
         self.withdraw()

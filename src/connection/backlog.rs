@@ -103,7 +103,9 @@ impl Connection {
             OutgoingRequest::Command(claim_cmd) => {
                 let decided = Condition::RoundDecided { round: claim_cmd.round_command.round };
                 // An attempt may still need the vote after its first round, if another vote is discarded.
-                claim_cmd.claim.was_held() && claim_cmd.claim.read(|state| state.is_met(decided))
+                let claim = &claim_cmd.claim;
+                (claim.was_held() || claim.is_withdrawn())
+                    && claim.read(|state| state.is_met(decided))
             }
             OutgoingRequest::Query(query) => {
                 query.reply_tx.as_ref().is_none_or(|tx| tx.is_closed())

@@ -90,6 +90,7 @@ async fn every_future_can_be_spawned(fixture: Fixture) {
     sendable(guard.try_extend(secs(60))).await.unwrap();
     drop(sendable(guard.lost()));
     sendable(guard.while_held(async {})).await.unwrap();
+    sendable(manager.try_extend("d", guard.owner_token(), secs(60))).await.unwrap();
     sendable(manager.inspect("d")).await.unwrap();
     sendable(manager.ping()).await;
     let guard = sendable(manager.adopt(guard.into_ticket())).await.unwrap();

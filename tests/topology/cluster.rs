@@ -41,6 +41,22 @@ async fn lock_lifecycle_works_across_slots() {
 }
 
 #[tokio::test]
+async fn lock_is_extended_by_key_on_each_master() {
+    let cluster = Cluster::with_masters(9);
+    let managers = [cluster.manager(), cluster.builder().unfenced().build().unwrap()];
+    for key in cluster.keys() {
+        let request = managers[0].lock(&key).ttl(secs(60));
+        let ticket = with_timeout(request.acquire()).await.unwrap().into_ticket();
+        for (manager, ttl) in managers.iter().zip([secs(600), secs(6_000)]) {
+            with_timeout(manager.try_extend(&key, ticket.owner_token(), ttl)).await.unwrap();
+            assert!(cluster.master_for(&key).pttl(&key).unwrap() > ttl / 2, "{key}");
+            let other = with_timeout(manager.try_extend(&key, &OwnerToken::random(), ttl)).await;
+            assert_matches!(other, Err(Error::NotHeld { .. }));
+        }
+    }
+}
+
+#[tokio::test]
 async fn looping_managers_do_not_starve_each_other() {
     let cluster = Cluster::with_masters(3);
     for key in ["k", "{tag}k"] {

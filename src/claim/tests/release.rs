@@ -150,12 +150,14 @@ async fn release_skips_commands_that_never_ran() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgotten_claim_may_send_only_held_mark() {
+async fn forgotten_claim_may_send_only_held_mark_and_adoption() {
     const MARK: Command = Command::Touch { ttl: None, token: 7, mode: TouchMode::Extend };
     let (claim, released) = (held(NO_ID), held(NO_ID));
     claim.forget();
     released.withdraw();
-    assert!(claim.begin_send(0, MARK) && !released.begin_send(0, MARK));
+    for command in [MARK, Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Adopt }] {
+        assert!(claim.begin_send(0, command) && !released.begin_send(0, command), "{command:?}");
+    }
     let heal = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Heal };
     for command in [ACQUIRE, EXTEND, heal] {
         assert!(!claim.begin_send(0, command) && !released.begin_send(0, command), "{command:?}");

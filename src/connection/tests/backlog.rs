@@ -3,7 +3,7 @@
 use tokio::time::advance;
 
 use super::*;
-use crate::claim::command::Outcome;
+use crate::claim::command::{Outcome, TouchMode};
 
 /// A connection that has no room for another request.
 fn full_connection() -> Arc<Connection> {
@@ -57,6 +57,26 @@ async fn acquire_is_shed_only_if_overdue_and_lock_is_held_without_it() {
         complete(&connection, 1);
         assert_eq!(!claim.can_skip_node(0), is_sent, "{is_held}, {age:?}");
         assert_eq!(backlog_len(&connection), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn adoption_of_forgotten_claim_is_shed_only_if_overdue() {
+    let command = Command::Touch { ttl: Some(TTL), token: 7, mode: TouchMode::Adopt };
+    for (age, is_sent) in [(NODE_TIMEOUT, false), (TICK, true)] {
+        let (connection, claim) = (full_connection(), claim_on(3));
+        let request = Request { command, round: claim.begin_round(0..3), sent_at: clock::now() };
+        send(&connection, OutgoingRequest::Command(ClaimCommand::new(claim.clone(), request)));
+        for node in 1..3 {
+            assert!(claim.begin_send(node, command));
+            let extended = Outcome::Replied(Response::AlreadyOwned { token: 7, expires_in: TTL });
+            drop(claim.record_outcome(node, request, ConnectionId::default(), extended));
+        }
+        claim.forget();
+        advance(age).await;
+        complete(&connection, 1);
+        let in_flight_count = lock(&connection.pipeline).queue.in_flight_count();
+        assert_eq!((in_flight_count == MAX_IN_FLIGHT, backlog_len(&connection)), (is_sent, 0));
     }
 }
 

@@ -194,6 +194,19 @@ fn guard_of_released_lock_counts_as_lost_only_if_it_was_checked() {
 }
 
 #[test]
+fn extend_by_key_counts_as_no_acquire_hold_or_loss() {
+    recorded(async |scrape| {
+        let manager = Fixture::in_memory(3).manager();
+        let ticket = manager.lock("k").await.unwrap().into_ticket();
+        let before = scrape.0.lock().unwrap().clone();
+        manager.try_extend("k", ticket.owner_token(), secs(60)).await.unwrap();
+        manager.try_extend("k", &OwnerToken::random(), secs(60)).await.unwrap_err();
+        manager.close().await;
+        assert_eq!(*scrape.0.lock().unwrap(), before);
+    });
+}
+
+#[test]
 fn renewal_margin_and_node_latency_are_recorded() {
     recorded(async |scrape| {
         let fixture = Fixture::with_servers(3);

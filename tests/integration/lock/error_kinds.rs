@@ -328,7 +328,8 @@ async fn shortened_owner_token_is_named_as_cause_in_memory() {
     let ticket =
         redlatch::LockTicket::new("k", shortened.clone(), guard.fencing_token(), guard.ttl());
     let released = manager.release("k", &shortened).await.unwrap_err();
-    for error in [released, manager.adopt(ticket).await.unwrap_err()] {
+    let extended = manager.try_extend("k", &shortened, guard.ttl()).await.unwrap_err();
+    for error in [released, extended, manager.adopt(ticket).await.unwrap_err()] {
         assert!(error.is_not_held() && error.to_string().contains("`as_str()`"), "{error}");
     }
     let other = manager.release("k", &redlatch::OwnerToken::random()).await.unwrap_err();

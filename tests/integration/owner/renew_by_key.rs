@@ -1,169 +1,101 @@
-//! The recipe "Renewing by key" in `docs/moving.md`.
+//! The example "Renewing by key" in `docs/moving.md`.
 
 use std::time::Duration;
 
-use redlatch::{FencingToken, LockManager, LockRequest, LockTicket, OwnerToken};
+use redlatch::{LockManager, OwnerToken};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::support::{Fixture, LONG_TTL, eventually, on_servers, secs};
+use crate::support::{Fixture, millis, on_servers, secs, test_node, with_timeout};
 
-on_servers!(
-    renewal_extends_lock_and_keeps_its_tokens,
-    renewal_extends_unfenced_and_foreign_locks,
-    renewal_does_not_recreate_lock_that_is_gone,
-    renewal_leaves_lock_of_other_owner_unchanged,
-    renewal_leaves_shared_lock_unchanged,
-    renewal_does_not_affect_existing_guard,
-);
+on_servers!(lock_is_kept_through_pause_of_servers);
 
-/// Far below the TTL of the renewals.
-const SHORT_TTL: Duration = Duration::from_secs(100);
+const TTL: Duration = secs(6);
 
-/// Returns `false` if `owner` does not hold the lock. Unlike PEXPIRE, it never moves the deadline earlier.
-async fn renew(
+async fn renew_until_lost(
     manager: &LockManager,
     key: &str,
     owner: &OwnerToken,
     ttl: Duration,
-) -> redlatch::Result<bool> {
-    let token = manager.inspect(key).await?.fencing_token().unwrap_or(FencingToken::NONE);
-    let ticket = LockTicket::new(key, owner.clone(), token, ttl);
-    match manager.adopt(ticket).await {
-        Ok(guard) => guard.forget(), // dropping the guard would release the lock
-        Err(error) if error.is_not_held() => return Ok(false),
-        Err(error) => return Err(error),
+    mut deadline: Instant,
+) {
+    let mut delay = ttl / 3;
+    loop {
+        let renewal = async {
+            sleep(delay).await;
+            (Instant::now(), manager.try_extend(key, owner, ttl).await)
+        };
+        match timeout_at(deadline, renewal).await {
+            Ok((called_at, Ok(valid_for))) => (deadline, delay) = (called_at + valid_for, ttl / 3),
+            Ok((_, Err(error))) if error.is_unavailable() => delay = Duration::from_millis(100),
+            _ => return,
+        }
     }
-    Ok(true)
 }
 
 #[test]
 fn tested_function_is_that_of_the_manual() {
     let function = |text: &'static str| {
-        let (_, rest) = text.split_once("\nasync fn renew(").unwrap();
+        let (_, rest) = text.split_once("\nasync fn renew_until_lost(").unwrap();
         rest.split_once("\n}\n").unwrap().0
     };
     let page = include_str!("../../../docs/moving.md");
     assert_eq!(function(page), function(include_str!("renew_by_key.rs")));
 }
 
-async fn renewal_extends_lock_and_keeps_its_tokens(fixture: Fixture) {
-    let manager = fixture.manager();
-    let requests = [manager.lock("random"), manager.lock("chosen").owner(instance(7))];
-    for request in requests {
-        let lock = ticket_on_all_servers(&fixture, request.ttl(SHORT_TTL)).await;
-        let (key, owner) = (lock.key(), lock.owner_token());
-        assert!(renew(&manager, key, owner, LONG_TTL).await.unwrap());
-        assert_renews(&fixture, key, owner).await;
-        assert_eq!(manager.inspect(key).await.unwrap().fencing_token(), Some(lock.fencing_token()));
-    }
-}
-
-async fn renewal_extends_unfenced_and_foreign_locks(fixture: Fixture) {
-    let manager = fixture.manager();
-    // An earlier fenced holder leaves a counter, which `inspect` reports for these locks.
-    for key in ["unfenced:used", "foreign:used"] {
-        manager.lock(key).await.unwrap().release().await.unwrap();
-        fixture.wait_until_deleted(key).await;
-    }
-    for key in ["unfenced:new", "unfenced:used"] {
-        let request = manager.lock(key).unfenced().ttl(SHORT_TTL);
-        let lock = ticket_on_all_servers(&fixture, request).await;
-        assert_renews(&fixture, key, lock.owner_token()).await;
-    }
-    for key in ["foreign:new", "foreign:used"] {
-        for server in fixture.servers() {
-            server.command(&["SET", key, instance(7).as_str(), "PX", "100000"]);
-        }
-        assert_renews(&fixture, key, &instance(7)).await;
-    }
-}
-
-async fn renewal_does_not_recreate_lock_that_is_gone(fixture: Fixture) {
-    let manager = fixture.manager();
-    assert!(!renew(&manager, "k", &instance(7), LONG_TTL).await.unwrap());
-    for request in [manager.lock("random"), manager.lock("chosen").owner(instance(7))] {
-        let lock = ticket_on_all_servers(&fixture, request).await;
-        let (key, owner) = (lock.key(), lock.owner_token());
-        fixture.delete(key, owner).await;
-        assert!(!renew(&manager, key, owner, LONG_TTL).await.unwrap());
-    }
-    manager.close().await;
-    assert_eq!(fixture.lock_keys(), [""; 0]);
-}
-
-async fn renewal_leaves_lock_of_other_owner_unchanged(fixture: Fixture) {
-    let manager = fixture.manager();
-    let guard = manager.lock("k").owner(instance(8)).ttl(SHORT_TTL).await.unwrap();
-    fixture.wait_until_set("k").await;
-    for owner in [instance(7), OwnerToken::random()] {
-        assert!(!renew(&manager, "k", &owner, LONG_TTL).await.unwrap());
-    }
-    assert!(guard.is_valid());
+/// Acquires `k` and forgets its guard. Returns the future that renews the lock.
+async fn lock_and_renew(manager: &LockManager) -> impl Future<Output = ()> {
+    let guard = with_timeout(manager.lock("k").ttl(TTL).acquire()).await.unwrap();
+    let (owner, deadline) = (guard.owner_token().clone(), guard.valid_until());
     guard.forget();
-    manager.close().await;
-    assert_eq!(fixture.holder("k").await.as_deref(), Some(instance(8).as_str()));
-    assert_not_extended(&fixture, "k");
+    async move { renew_until_lost(manager, "k", &owner, TTL, deadline).await }
 }
 
-async fn renewal_leaves_shared_lock_unchanged(fixture: Fixture) {
-    let manager = fixture.manager();
-    let reader = manager.lock("k").shared().ttl(SHORT_TTL).await.unwrap();
-    fixture.wait_until_set("k").await;
-    assert!(!renew(&manager, "k", reader.owner_token(), LONG_TTL).await.unwrap());
-    assert_not_extended(&fixture, "k");
-}
-
-async fn renewal_does_not_affect_existing_guard(fixture: Fixture) {
-    let manager = fixture.manager();
-    let guard = manager.lock("k").ttl(SHORT_TTL).await.unwrap();
-    fixture.wait_until_set("k").await;
-    assert!(renew(&manager, "k", guard.owner_token(), LONG_TTL).await.unwrap());
-    assert!(guard.is_valid());
-    drop(guard);
-    fixture.wait_until_deleted("k").await;
-}
-
-#[tokio::test]
-async fn renewal_with_node_down_needs_lock_on_both_other_nodes() {
-    let fixture = Fixture::with_servers(3);
-    let (manager, owner) = (fixture.manager(), instance(7));
-    let guard = manager.lock("k").owner(owner.clone()).await.unwrap();
-    fixture.wait_until_set("k").await;
-    guard.forget();
-    fixture.servers()[2].kill();
-    assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap());
-    fixture.servers()[1].del("k");
-    assert!(renew(&manager, "k", &owner, LONG_TTL).await.unwrap_err().is_unavailable());
-}
-
-async fn ticket_on_all_servers(fixture: &Fixture, request: LockRequest) -> LockTicket {
-    let guard = request.await.unwrap();
-    fixture.wait_until_set(guard.key()).await;
-    guard.into_ticket()
-}
-
-/// Renews with a new manager, and closes it so that any release would have been sent.
-async fn assert_renews(fixture: &Fixture, key: &str, owner: &OwnerToken) {
-    let manager = fixture.manager();
-    for server in fixture.servers() {
-        server.command(&["PEXPIRE", key, "100000"]);
-    }
-    assert!(renew(&manager, key, owner, LONG_TTL).await.unwrap(), "{key}");
-    manager.close().await;
-    let servers = fixture.servers();
-    eventually("a majority has extended the key", async || {
-        let extended = servers.iter().filter(|server| server.pttl(key) > Some(secs(300)));
-        extended.count() > servers.len() / 2
-    })
-    .await;
-    assert_eq!(fixture.holder(key).await.as_deref(), Some(owner.as_str()));
-}
-
-fn assert_not_extended(fixture: &Fixture, key: &str) {
-    for server in fixture.servers() {
-        assert!(server.pttl(key).is_some_and(|remaining| remaining <= SHORT_TTL));
+/// The first renewal is due during the pause, and fails at the default node timeout.
+async fn lock_is_kept_through_pause_of_servers(fixture: Fixture) {
+    let nodes = fixture.servers().iter().map(|server| test_node(server.url()));
+    let manager = LockManager::quorum(nodes).build().unwrap();
+    let renewal = lock_and_renew(&manager).await;
+    let pause = async {
+        sleep(TTL / 3 - millis(200)).await;
+        fixture.servers().iter().for_each(|server| server.pause());
+        sleep(millis(1_500)).await;
+        fixture.servers().iter().for_each(|server| server.resume());
+        sleep(TTL).await;
+        fixture.manager().lock("k").try_acquire().await
+    };
+    tokio::select! {
+        () = renewal => panic!("the lock was lost"),
+        rival = pause => assert!(rival.unwrap_err().is_contended()),
     }
 }
 
-fn instance(number: u32) -> OwnerToken {
-    OwnerToken::new(format!("instance-{number}")).unwrap()
+#[cfg(feature = "test-util")]
+#[tokio::test(start_paused = true)]
+async fn renewal_ends_shortly_before_rival_gets_lock_in_long_outage() {
+    use redlatch::{Faults, Node};
+
+    for (node_count, fail) in
+        [(1, Faults::hang as fn(&Faults)), (1, Faults::down), (3, Faults::hang)]
+    {
+        let (nodes, faults): (Vec<_>, Vec<_>) =
+            (0..node_count).map(|_| Node::in_memory_with_faults()).unzip();
+        let (own_nodes, own_faults): (Vec<_>, Vec<_>) =
+            faults.iter().map(Faults::add_client).unzip();
+        let manager = LockManager::quorum(own_nodes).build().unwrap();
+        let rival = LockManager::quorum(nodes).build().unwrap();
+        let renewal = lock_and_renew(&manager).await;
+        let (stopped_at, taken_at) = tokio::join!(
+            async {
+                renewal.await;
+                Instant::now()
+            },
+            async {
+                sleep(10 * TTL).await;
+                own_faults.iter().for_each(fail);
+                let _guard = rival.lock("k").await.unwrap();
+                Instant::now()
+            }
+        );
+        assert!(stopped_at < taken_at && taken_at - stopped_at < millis(500));
+    }
 }

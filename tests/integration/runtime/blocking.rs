@@ -23,7 +23,7 @@ everywhere_outside!(
     blocking_close_releases_dropped_guards,
     blocking_lost_returns_closed_when_manager_closes,
     manager_serves_both_threads_and_tasks,
-    thread_adopts_lists_and_releases_lock,
+    thread_adopts_extends_lists_and_releases_lock,
     thread_checks_nodes,
     blocking_calls_of_manager_fail_in_async_task,
     blocking_call_in_async_task_returns_config_error,
@@ -233,13 +233,14 @@ fn blocking_try_acquire_succeeds_after_drop_with_running_runtime() {
     worker.join().unwrap();
 }
 
-fn thread_adopts_lists_and_releases_lock(fixture: Fixture) {
+fn thread_adopts_extends_lists_and_releases_lock(fixture: Fixture) {
     let (first, second) = (fixture.manager(), fixture.manager());
     let guard = first.lock("k").blocking_acquire().unwrap();
     runtime().block_on(fixture.wait_until_set("k"));
     let ticket = guard.into_ticket();
     let adopted = second.blocking_adopt(ticket.clone()).unwrap();
     assert_eq!(adopted.fencing_token(), ticket.fencing_token());
+    assert!(first.blocking_try_extend("k", ticket.owner_token(), secs(900)).unwrap() > secs(800));
     assert!(first.blocking_list("*", 10).unwrap().keys().eq(["k"]));
     first.blocking_release("k", adopted.owner_token()).unwrap();
     assert!(first.blocking_release("k", adopted.owner_token()).unwrap_err().is_not_held());
@@ -264,6 +265,7 @@ fn blocking_calls_of_manager_fail_in_async_task(fixture: Fixture) {
     runtime().block_on(async {
         for (error, method) in [
             (manager.blocking_adopt(ticket).unwrap_err(), "await `adopt`"),
+            (manager.blocking_try_extend("k", &owner, secs(9)).unwrap_err(), "await `try_extend`"),
             (manager.blocking_release("k", &owner).unwrap_err(), "await `release`"),
             (manager.blocking_list("*", 1).unwrap_err(), "await `list`"),
             (manager.blocking_ping().unwrap_err(), "await `ping`"),

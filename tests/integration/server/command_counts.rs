@@ -17,6 +17,8 @@ on_servers!(
     try_extend_sends_one_script_per_node,
     renewal_sends_one_script_per_node,
     adopt_sends_one_script_per_node,
+    extend_by_key_sends_two_scripts_per_node,
+    unfenced_extend_by_key_sends_one_script_per_node,
     script_flush_costs_one_extra_eval,
     release_publishes_once_per_node,
     drop_publishes_once_per_node,
@@ -209,6 +211,20 @@ async fn adopt_sends_one_script_per_node(fixture: Fixture) {
     let guard = manager.adopt(guard.into_ticket()).await.unwrap();
     assert_scripts(&fixture, 1).await;
     drop(guard);
+}
+
+async fn extend_by_key_sends_two_scripts_per_node(fixture: Fixture) {
+    let manager = warm(&fixture).await;
+    let ticket = held_everywhere(&fixture, &manager, "k").await.into_ticket();
+    manager.try_extend("k", ticket.owner_token(), secs(900)).await.unwrap();
+    assert_scripts(&fixture, 2).await;
+}
+
+async fn unfenced_extend_by_key_sends_one_script_per_node(fixture: Fixture) {
+    let manager = warm_unfenced(&fixture).await;
+    let ticket = held_everywhere(&fixture, &manager, "k").await.into_ticket();
+    manager.try_extend("k", ticket.owner_token(), secs(900)).await.unwrap();
+    assert_scripts(&fixture, 1).await;
 }
 
 async fn script_flush_costs_one_extra_eval(fixture: Fixture) {
