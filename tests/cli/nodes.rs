@@ -208,6 +208,24 @@ async fn nodes_are_read_from_nodes_file() {
         .assert_stderr("--nodes-file");
 }
 
+#[tokio::test]
+async fn nodes_and_nodes_file_together_are_refused_on_either_side_of_subcommand() {
+    let (server, workdir) = (Server::start(), WorkDir::new());
+    std::fs::write(workdir.path("nodes"), server.url()).unwrap();
+    let nodes = format!("--nodes={}", server.url());
+    let file = format!("--nodes-file={}", workdir.path("nodes").display());
+    for args in [
+        [&nodes, &file, "run"],
+        [&nodes, "run", &file],
+        [&file, "run", &nodes],
+        ["run", &file, &nodes],
+    ] {
+        let ended = run(bare_command(&[&args[..], &["k", "echo", "ran"]].concat())).await;
+        ended.assert_code(64).assert_stderr("--nodes cannot be combined with --nodes-file");
+    }
+    assert!(server.dump_all().is_empty());
+}
+
 /// While SIGCHLD is ignored, the kernel discards the exit statuses of children.
 #[cfg(target_os = "linux")]
 #[tokio::test]

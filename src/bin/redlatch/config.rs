@@ -204,10 +204,17 @@ enum UrlSource {
     Variable,
 }
 
-/// Parses the nodes from `--nodes-file`, `--nodes` or `REDLATCH_NODES`, in that order of precedence, and stores their
+/// Parses the nodes from either `--nodes-file` or `--nodes`, or else from `REDLATCH_NODES`, and stores their
 /// URLs in `options.nodes`. An error identifies the URL by its line or position.
 fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
     let (text, source) = match &options.nodes_file {
+        // clap's `conflicts_with` misses a pair that has the subcommand between its options.
+        Some(_) if !options.nodes.is_empty() => {
+            return Err(Failure::Usage(
+                "--nodes cannot be combined with --nodes-file: keep the one with the servers that the other hosts use"
+                    .to_owned(),
+            ));
+        }
         Some(path) => {
             let text = NamedFile::new("--nodes-file", path.clone()).read()?;
             (text, UrlSource::File(path.display().to_string()))

@@ -58,7 +58,7 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 
-    /// Read the server URLs from a file instead: one or more per line, # starts a comment
+    /// Read the server URLs from a file instead of --nodes: one or more per line, # starts a comment
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) nodes_file: Option<PathBuf>,
 
