@@ -84,6 +84,37 @@ async fn wait_for_enclosing_lock_warns_once_even_with_quiet() {
     }
 }
 
+/// The shorter wait ends before a wait is reported, and the longer one after that.
+#[tokio::test]
+async fn run_that_gives_up_on_enclosing_lock_warns_once_and_keeps_exit_code() {
+    let cases = [
+        ("run", "-n"),
+        ("run", "--wait=0"),
+        ("run", "--wait=100ms"),
+        ("run", "--wait=2s"),
+        ("run", "--once=1h"),
+        ("run", "-s -n"),
+        ("run -s", "-n"),
+        ("run --permits=1", "--permits=1 -n"),
+        ("lead", "-n"),
+    ];
+    let servers = [Server::start()];
+    for (outer, inner) in cases {
+        let line = format!("-q {outer} k redlatch -q --node-timeout=10s run -E 7 {inner} k true");
+        let ended = run_on(&servers, &line.split(' ').collect::<Vec<_>>()).await;
+        assert_eq!(ended.assert_code(7).err.matches(WARNING).count(), 1, "{line}: {ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn run_that_gives_up_on_unrelated_lock_does_not_warn() {
+    let (servers, workdir) = ([Server::start()], WorkDir::new());
+    let _holder = start_reader(&servers, &workdir, "").await;
+    let line = "-q run other redlatch -q --node-timeout=10s run -E 7 -n k true";
+    let ended = run_on(&servers, &line.split(' ').collect::<Vec<_>>()).await;
+    assert_eq!(ended.assert_code(7).err, "");
+}
+
 #[tokio::test]
 async fn wait_for_same_key_under_other_prefix_does_not_warn() {
     let (servers, workdir) = ([Server::start()], WorkDir::new());

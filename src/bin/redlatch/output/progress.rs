@@ -47,6 +47,8 @@ pub(crate) struct Progress<'a> {
     /// Whether a holder or an outage has been reported.
     has_reported: AtomicBool,
     enclosing: EnclosingLocks,
+    /// Whether the warning about an enclosing lock has been printed.
+    has_warned: AtomicBool,
 }
 
 /// The holder found by the last poll.
@@ -79,6 +81,7 @@ impl<'a> Progress<'a> {
             is_reader: false,
             has_reported: AtomicBool::new(false),
             enclosing: EnclosingLocks::from_env(),
+            has_warned: AtomicBool::new(false),
         }
     }
 
@@ -98,17 +101,11 @@ impl<'a> Progress<'a> {
         let started_at = Instant::now();
         let mut last_report: Option<(String, Instant)> = None;
         let mut outage = OutageTracker::default();
-        let mut has_warned = false;
         sleep(INITIAL_DELAY).await;
         loop {
             let blockers = self.blockers().await;
             let polled_at = Instant::now();
-            if !has_warned
-                && let Some(blocker) = blockers.iter().find(|blocker| blocker.is_enclosing)
-            {
-                has_warned = true;
-                self.reporter.emit(&blocker.deadlock_warning());
-            }
+            self.warn_once_if_enclosing(&blockers, "this wait may never end");
             let current = blockers
                 .into_iter()
                 .min_by_key(|blocker| (blocker.expires_at.is_none(), blocker.expires_at));
@@ -140,6 +137,25 @@ impl<'a> Progress<'a> {
         }
     }
 
+    /// Warns if the request has given up on an enclosing lock, unless its wait has already caused a warning.
+    pub(crate) async fn on_refused(&self) {
+        if !self.enclosing.is_empty() {
+            self.warn_once_if_enclosing(&self.blockers().await, "this command is skipped");
+        }
+    }
+
+    fn warn_once_if_enclosing(&self, blockers: &[Blocker], consequence: &str) {
+        if let Some(blocker) = blockers.iter().find(|blocker| blocker.is_enclosing)
+            && !self.has_warned.swap(true, Ordering::Relaxed)
+        {
+            let key = format::printable(&blocker.key);
+            let message = format!(
+                "{key} is held by an enclosing redlatch, which keeps it until its command ends: {consequence}"
+            );
+            self.reporter.emit(&Event::Warning { message });
+        }
+    }
+
     /// The keys that are held. Errors are ignored here, because the acquire itself reports them.
     async fn blockers(&self) -> Vec<Blocker> {
         let inspect = async |key: &String| {
@@ -166,14 +182,6 @@ impl Drop for Progress<'_> {
 }
 
 impl Blocker {
-    fn deadlock_warning(&self) -> Event {
-        let key = format::printable(&self.key);
-        let message = format!(
-            "{key} is held by an enclosing redlatch, which keeps it until its command ends: this wait may never end"
-        );
-        Event::Warning { message }
-    }
-
     fn event(&self) -> Event {
         let remaining =
             self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));

@@ -27,14 +27,18 @@ pub(super) async fn acquire(
 ) -> Result<LockGuard, NotAcquired> {
     let progress = Progress::new(manager, run.keys_to_inspect(), reporter).for_reader(run.shared);
     let request = build_request(run, manager, reporter)?;
-    let guard = select! {
+    let result = select! {
         biased;
         signal = signals.next() => return Err(NotAcquired::Signal(signal)),
-        result = Box::pin(acquire_request(run, &request, manager, options)) => result?,
+        result = Box::pin(acquire_request(run, &request, manager, options)) => result,
         done = Box::pin(progress.run(|holder| blocking_done_mark(run, holder))) => {
             return Err(NotAcquired::MarkedDone(Box::new(done)));
         }
     };
+    if result.as_ref().is_err_and(NotAcquired::is_held) {
+        progress.on_refused().await;
+    }
+    let guard = result?;
     let owner = run.job_args.holder();
     let key = guard.key().to_owned();
     let fencing_token = guard.fencing_token().get();

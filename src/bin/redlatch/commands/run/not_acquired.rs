@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::{exit::Failure, output::holder::HolderInfo};
+use crate::{
+    exit::{self, Failure},
+    output::holder::HolderInfo,
+};
 
 /// Why the lock was not acquired.
 #[derive(Debug)]
@@ -21,6 +24,17 @@ pub(super) enum NotAcquired {
     Done {
         retry_after: Option<Duration>,
     },
+}
+
+impl NotAcquired {
+    /// Whether the request has given up because others hold the lock.
+    pub(super) fn is_held(&self) -> bool {
+        match self {
+            Self::Failure(failure) => failure.code() == exit::HELD,
+            Self::RunningElsewhere { .. } => true,
+            Self::Signal(_) | Self::MarkedDone(_) | Self::Done { .. } => false,
+        }
+    }
 }
 
 impl<T: Into<Failure>> From<T> for NotAcquired {
