@@ -22,8 +22,17 @@ impl Task {
         if !is_program(key) {
             return Ok(());
         }
+        // As the command, `cronic` would hide the job's exit code, and `sudo` would keep signals from the job.
+        let hint = match key.rsplit('/').next() {
+            Some("cronic") => format!("it goes before redlatch: cronic redlatch {usage} COMMAND"),
+            Some("sudo") => format!(
+                "it goes before redlatch: sudo redlatch {usage} COMMAND; sudo removes the REDLATCH_ variables, so pass them on as \
+                 in docs/signals-and-processes.md"
+            ),
+            _ => format!("the key comes before the command: redlatch {usage} COMMAND"),
+        };
         Err(Failure::Usage(format!(
-            "{:?} looks like a program, so it cannot be a key; the key comes before the command: redlatch {usage} COMMAND; if you meant it as the key, choose another",
+            "{:?} looks like a program, so it cannot be a key; {hint}; if you meant it as the key, choose another",
             redact(key)
         )))
     }
