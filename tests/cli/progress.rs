@@ -95,8 +95,7 @@ async fn inspect_reports_overdue_renewal_after_holder_dies() {
     holder.signal(rustix::process::Signal::KILL);
     eventually("the renewal is overdue", async || {
         let out = run_on(&servers, &["inspect", "k"]).await.out;
-        out.contains(", not renewed in time: it expires in ")
-            && out.contains(" unless it is renewed")
+        out.contains(", no recent renewal: it expires in ") && out.contains(" unless it is renewed")
     })
     .await;
 }

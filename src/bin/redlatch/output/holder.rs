@@ -144,7 +144,7 @@ impl Display for HolderInfo {
             }
             (_, None) => f.write_str(" with no expiry"),
             (Some(false), Some(remaining)) => {
-                write!(f, ", not renewed in time: it expires in {remaining} unless it is renewed")
+                write!(f, ", no recent renewal: it expires in {remaining} unless it is renewed")
             }
             (None, Some(remaining)) if self.details.may_be_renewed => {
                 write!(f, " for another {remaining} unless it is renewed")
