@@ -110,7 +110,7 @@ pub(crate) struct Run {
     ///
     /// Keeps a hung job from blocking others. With --max-hold 30s and the default TTL and grace time, TERM is sent
     /// after 20s, and KILL shortly before the limit. The exit code is then 70. If the limit is shorter than the TTL,
-    /// the TTL is reduced to match.
+    /// the TTL is reduced to match. A longer --min-hold still keeps the lock beyond the limit.
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     pub(crate) max_hold: Option<Duration>,
 
