@@ -1,7 +1,7 @@
 //! Reports renewals, lost locks and unconfirmed releases to the log and to the `on_renewal` callback.
 //!
 //! The background task reports the loss of a renewed lock, unless the guard ends first. The end of the guard then logs the
-//! loss, but leaves the callback to the task, because `Drop` must not run code that may block.
+//! loss, but leaves the callback to that task or its standby, because `Drop` must not run code that may block.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

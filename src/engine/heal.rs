@@ -70,15 +70,10 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     let shared_queue = if is_renewed { renewed } else { others };
     let mut queue = lock(shared_queue);
     if queue.task_count == MAX_TASKS {
-        let waiting = &mut queue.waiting;
-        // The tasks may be stuck on an idle runtime, and a job keeps the memory of its ended lock allocated. Prune only when the
-        // queue is full, and then leave room, so that the amortised cost is constant.
-        if waiting.len() == waiting.capacity() {
-            waiting.retain(|job| job.claim.strong_count() > 0);
-            waiting.reserve(waiting.len());
-        }
-        if waiting.len() < MAX_QUEUED {
-            waiting.push_back(job);
+        // The tasks may be stuck on an idle runtime, and a job keeps the memory of its ended lock allocated.
+        while queue.waiting.pop_front_if(|job| job.claim.strong_count() == 0).is_some() {}
+        if queue.waiting.len() < MAX_QUEUED {
+            queue.waiting.push_back(job);
         }
         return;
     }
@@ -246,6 +241,6 @@ mod tests {
         });
         let queue = lock(&manager.engine().quorum.heal_queues.renewed);
         assert_eq!(queue.task_count, MAX_TASKS);
-        assert!(queue.waiting.len() < 10, "{} jobs are left", queue.waiting.len());
+        assert_eq!(queue.waiting.len(), 1, "only the last job is left");
     }
 }

@@ -21,7 +21,7 @@ use tokio::{
         mpsc::{self, error::TrySendError},
         oneshot,
     },
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 
 use super::{Engine, registry::Registry, renewal::Scheduler};
@@ -37,8 +37,8 @@ use crate::{
     targets,
 };
 
-/// After this delay, others do the work that is queued for the background task. Its runtime may never run again, and the work
-/// keeps ended locks in memory.
+/// Once a release retry or a loss has waited this long for the background task, a call on another runtime spawns a standby task
+/// for it. The background task's runtime may never run again, and both keep their ended locks in memory.
 const MAX_TASK_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
@@ -137,7 +137,7 @@ struct RuntimeExitGuard {
 
 impl Engine {
     /// Starts the background task if it is not running and a runtime is available. Also records that runtime as one
-    /// that the task can move to.
+    /// that the task can move to, and spawns a standby task on it after [`MAX_TASK_DELAY`].
     pub(crate) fn ensure_task(self: &Arc<Self>) {
         let Some(runtime) = self.settings.background.runtime() else { return };
         if self.task_runtime() == Some(runtime.id()) {
@@ -153,6 +153,14 @@ impl Engine {
             rt::spawn(&runtime, async move {
                 let _guard = guard;
                 let _result = drop_rx.await;
+            });
+        }
+        if self.registry.oldest_work_due_at().is_some_and(|at| at + MAX_TASK_DELAY <= clock::now())
+        {
+            let registry = self.registry.clone();
+            rt::spawn(&runtime, async move {
+                registry.retry_due_releases();
+                registry.emit_queued_losses();
             });
         }
     }
@@ -251,32 +259,6 @@ impl Engine {
         // A full inbox has already woken the task.
         let wake = |inbox: &Inbox| inbox.sender.try_send(()) != Err(TrySendError::Closed(()));
         lock(&self.runtimes).inbox().is_some_and(wake)
-    }
-
-    /// Queues the logged loss of `claim` for `on_renewal`, if there is such a callback. If the background task is on another
-    /// runtime, a standby task on this one passes the loss on after [`MAX_TASK_DELAY`].
-    pub(super) fn queue_loss_event(&self, claim: &Arc<Claim>) {
-        if claim.schedule.callback().is_none() {
-            return;
-        }
-        self.registry.queue_loss_event(claim);
-        if let Some(runtime) = self.settings.background.runtime()
-            && self.task_runtime() != Some(runtime.id())
-        {
-            let registry = Arc::downgrade(&self.registry);
-            rt::spawn(&runtime, async move {
-                sleep(MAX_TASK_DELAY).await;
-                registry.upgrade().iter().for_each(|registry| registry.emit_queued_losses());
-            });
-        }
-    }
-
-    /// Resends the releases that are due, if one has waited for [`MAX_TASK_DELAY`]. A caller that awaits a release does that
-    /// too, but a program may only drop its guards.
-    pub(super) fn retry_releases_if_task_is_late(&self) {
-        if self.registry.next_retry_at().is_some_and(|due| due + MAX_TASK_DELAY <= clock::now()) {
-            self.registry.retry_due_releases();
-        }
     }
 
     /// Warns about the first lock that is dropped when no runtime is left to release it.

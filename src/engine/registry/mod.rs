@@ -29,7 +29,10 @@ use super::{
 use crate::{
     claim::{Claim, ClaimState, lease::Status, options::Origin, wait::Condition},
     logging,
-    rt::lock,
+    rt::{
+        clock::{self, LeaseInstant},
+        lock,
+    },
     targets,
     types::{SmallList, key::Key, settings::Settings, token::OwnerToken},
 };
@@ -61,8 +64,8 @@ struct RegistryState {
     /// The claims that were forgotten while the command that marks the lock as held was in flight. A connection keeps a
     /// claim alive until its command has an outcome, so a dead entry needs no waiting.
     pending_marks: Vec<Weak<Claim>>,
-    /// The claims whose guard has ended, and whose loss `on_renewal` has yet to receive.
-    pending_losses: Vec<Arc<Claim>>,
+    /// The claims whose guard has ended, and whose loss `on_renewal` has yet to receive, each with the time it was queued.
+    pending_losses: Vec<(LeaseInstant, Arc<Claim>)>,
     /// Whether settling a claim notifies `changed`. This is enabled once `Engine::close` or the background task starts
     /// to wait for the last claims.
     notify_on_settle: bool,
@@ -197,16 +200,25 @@ impl Registry {
             .collect()
     }
 
-    /// Leaves it to the background task to pass the logged loss of `claim` to `on_renewal`.
+    /// Leaves it to the background task to pass the logged loss of `claim` to `on_renewal`, if there is such a callback.
     pub(super) fn queue_loss_event(&self, claim: &Arc<Claim>) {
-        lock(&self.state).pending_losses.push(claim.clone());
-        self.changed.notify_waiters();
+        if claim.schedule.callback().is_some() {
+            lock(&self.state).pending_losses.push((clock::now(), claim.clone()));
+            self.changed.notify_waiters();
+        }
     }
 
     /// Passes the queued losses to their callbacks.
     pub(super) fn emit_queued_losses(&self) {
         let claims = mem::take(&mut lock(&self.state).pending_losses);
-        claims.iter().for_each(|claim| emit_lost(claim));
+        claims.iter().for_each(|(_, claim)| emit_lost(claim));
+    }
+
+    /// The earliest time at which a queued loss or release retry was or will be due.
+    pub(super) fn oldest_work_due_at(&self) -> Option<LeaseInstant> {
+        let state = lock(&self.state);
+        let oldest_loss = state.pending_losses.first().map(|(queued_at, _)| *queued_at);
+        oldest_loss.into_iter().chain(state.retries.next_due()).min()
     }
 
     /// Resolves when, after this call, a release retry or a loss is queued, deferred timers are due earlier, or a claim is

@@ -163,7 +163,7 @@ impl RetryQueue {
         self.by_time.insert((due, claim.id), (claim, rounds));
     }
 
-    fn next_due(&self) -> Option<LeaseInstant> {
+    pub(super) fn next_due(&self) -> Option<LeaseInstant> {
         self.by_time.first_key_value().map(|((due, _), _)| *due)
     }
 

@@ -22,7 +22,7 @@ fn released_locks_of_pool_are_freed() {
 
 #[cfg(feature = "test-util")]
 #[test]
-fn later_drops_resend_failed_release_and_free_its_lock() {
+fn later_acquires_resend_failed_release_and_free_its_lock() {
     let (node, faults) = redlatch::Node::in_memory_with_faults();
     let (manager, live) = (LockManager::single(node).build().unwrap(), LiveLocks::default());
     let (_idle, running) = idle_and_running_runtime(&manager);
@@ -51,6 +51,9 @@ fn loss_found_by_release_is_reported_and_freed(fixture: Fixture) {
             assert!(guard.release().await.unwrap_err().is_not_held());
         });
     }
-    block_until("the loss is reported", || events.losses() == [LossReason::Taken]);
+    block_until("a later acquire has the loss reported", || {
+        manager.lock("other").blocking_run(|_| ()).unwrap();
+        events.losses() == [LossReason::Taken]
+    });
     live.wait_until_freed();
 }
