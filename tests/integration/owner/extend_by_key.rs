@@ -17,14 +17,18 @@ everywhere!(
     released_lock_is_not_revived,
     lock_of_other_owner_is_not_extended,
     done_kept_and_shared_keys_are_not_extended,
-    cancelled_call_does_not_release_lock,
     existing_guard_keeps_its_deadline_and_its_drop_releases,
-    drop_of_guard_during_call_releases_lock,
     invalid_arguments_and_closed_manager_are_refused,
     call_logs_one_extend_and_no_new_lock,
 );
 
-on_servers!(foreign_lock_is_extended, value_with_mark_is_not_extended_as_owner_token);
+on_servers!(
+    foreign_lock_is_extended,
+    key_without_expiry_gets_one,
+    cancelled_call_does_not_release_lock,
+    drop_of_guard_during_call_releases_lock,
+    value_with_mark_is_not_extended_as_owner_token
+);
 
 /// Far below [`LONG_TTL`], to which the tests extend.
 const SHORT_TTL: Duration = secs(100);
@@ -102,6 +106,13 @@ async fn foreign_lock_is_extended(fixture: Fixture) {
     }
 }
 
+async fn key_without_expiry_gets_one(fixture: Fixture) {
+    for server in fixture.servers() {
+        server.command(&["SET", "k", "theirs"]);
+    }
+    assert_extends(&fixture, &fixture.manager(), "k", &OwnerToken::new("theirs").unwrap()).await;
+}
+
 #[tokio::test]
 async fn lock_is_extended_through_pools() {
     for server_count in [1, 3] {
@@ -126,7 +137,7 @@ async fn shorter_ttl_does_not_shorten_lock(fixture: Fixture) {
     let manager = fixture.manager();
     let owner = forgotten(&fixture, manager.lock("k")).await;
     manager.try_extend("k", &owner, LONG_TTL).await.unwrap();
-    manager.try_extend("k", &owner, SHORT_TTL).await.unwrap();
+    assert!(manager.try_extend("k", &owner, SHORT_TTL).await.unwrap() < SHORT_TTL);
     assert!(expires_in(&fixture, "k").await > SHORT_TTL);
 }
 
@@ -181,6 +192,7 @@ async fn cancelled_call_does_not_release_lock(fixture: Fixture) {
     {
         polls += 1;
     }
+    assert!(polls > 2, "no call was cancelled in its second round trip");
     assert_eq!(manager.close().await, 0);
     assert_eq!(fixture.holder("k").await.as_deref(), Some(owner.as_str()));
 }
@@ -203,6 +215,7 @@ async fn drop_of_guard_during_call_releases_lock(fixture: Fixture) {
         let owner = guard.owner_token().clone();
         let mut call = Box::pin(manager.try_extend("k", &owner, LONG_TTL));
         if with_timeout(poll_times(polls, &mut call)).await.is_some() {
+            assert!(polls > 2, "no guard was dropped in the second round trip");
             break;
         }
         drop(guard);
@@ -272,7 +285,7 @@ async fn slow_node_is_extended_after_call_has_returned() {
 #[cfg(feature = "test-util")]
 mod with_faults {
     use redlatch::{Faults, Node};
-    use tokio::time::{Instant, sleep};
+    use tokio::time::{Instant, sleep, timeout};
 
     use super::*;
     use crate::support::millis;
@@ -317,6 +330,17 @@ mod with_faults {
         assert_matches!(result, Err(Error::ValidityExpired { .. }));
         sleep(secs(1)).await;
         assert!(manager.inspect("k").await.unwrap().is_held());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_cancelled_in_either_round_trip_does_not_release_lock() {
+        for cancel_after in [millis(50), millis(150)] {
+            let (manager, faults, owner) = forgotten_lock(3).await;
+            faults.iter().for_each(|node| node.delay(millis(100)));
+            timeout(cancel_after, manager.try_extend("k", &owner, secs(5))).await.unwrap_err();
+            sleep(secs(1)).await;
+            assert_eq!(manager.inspect("k").await.unwrap().owner_token(), Some(&owner));
+        }
     }
 
     #[tokio::test(start_paused = true)]
