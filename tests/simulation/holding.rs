@@ -28,7 +28,15 @@ impl Worker {
             0 if rng.chance(40) => {
                 self.log(format_args!("forgets {owner}"));
                 self.sim.oracle.exempt(&owner);
+                let (key, is_reader) = (guard.key().to_owned(), guard.is_shared());
                 guard.forget();
+                let manager = self.client().manager();
+                let result = manager.try_extend(key, &owner, self.sim.plan.ttl(rng)).await;
+                self.log(format_args!("extends {owner} by key: {result:?}"));
+                self.sim.oracle.check_result(&result);
+                self.sim.oracle.check(!is_reader || result.is_err(), || {
+                    format!("{owner}: a reader was extended by key")
+                });
             }
             1 | 2 => self.hand_over(guard),
             3..=9 => {

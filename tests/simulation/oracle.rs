@@ -24,7 +24,7 @@ use crate::{
     LockGuard, LossReason, OwnerToken,
     claim::{
         Claim,
-        command::{Command, ReleaseReply, Response},
+        command::{Command, ReleaseReply, Response, TouchMode},
     },
     engine::Engine,
     rt::lock,
@@ -204,7 +204,14 @@ impl Oracle {
             if command.may_set_key() {
                 let is_released = lock(&self.state).released.contains(&entry);
                 let is_adopted = matches!(command, Command::Touch { .. }) && self.is_exempt(owner);
-                self.check(!is_released || is_adopted, || {
+                // A forgotten claim may send its adoption after a release by owner token, which must then have no effect.
+                let is_refused_adoption =
+                    matches!(command, Command::Touch { mode: TouchMode::Adopt, .. })
+                        && !matches!(
+                            response,
+                            Response::Granted { .. } | Response::AlreadyOwned { .. }
+                        );
+                self.check(!is_released || is_adopted || is_refused_adoption, || {
                     format!("{owner}: {response:?} after its release on the same connection")
                 });
             } else if matches!(command, Command::Release { .. }) {

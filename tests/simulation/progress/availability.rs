@@ -10,7 +10,7 @@
 //!
 //! 1. **An extend needs nodes that can be healed.** Rivals have stopped trying, and their attempts are undone. If a counter
 //!    has moved, a lock with a chosen owner must already *stand*: a majority of working nodes has its key with exactly its token.
-//! 2. **Joining, adoption and `complete` need a lock that stands,** because they do not heal.
+//! 2. **Joining, adoption, an extend by owner and `complete` need a lock that stands,** because they do not heal.
 //! 3. **A release needs a majority that the lock has reached.** A node that was down at the grant counts after an extend.
 
 use std::{sync::Arc, time::Duration};
@@ -180,6 +180,10 @@ impl Held<'_> {
             }
             2 => {
                 self.host.process.enter(|| guard.forget());
+                if self.kind != Kind::Reader && rng.chance(50) {
+                    let extend = other.manager.try_extend(KEY, &owner, TTL);
+                    self.call(other, "extend by owner", || !stands, extend).await;
+                }
                 self.call(other, "release by owner", || false, other.manager.release(KEY, &owner))
                     .await;
             }
