@@ -70,7 +70,8 @@ pub(super) fn start(quorum: &Arc<Quorum>, claim: &Arc<Claim>, background: &Backg
     let shared_queue = if is_renewed { renewed } else { others };
     let mut queue = lock(shared_queue);
     if queue.task_count == MAX_TASKS {
-        // The tasks may be stuck on an idle runtime, and a job keeps the memory of its ended lock allocated.
+        // The tasks may be stuck on an idle runtime, and a job keeps the memory of its ended lock allocated. Jobs behind that
+        // of a held lock stay until that lock ends.
         while queue.waiting.pop_front_if(|job| job.claim.strong_count() == 0).is_some() {}
         if queue.waiting.len() < MAX_QUEUED {
             queue.waiting.push_back(job);

@@ -146,9 +146,10 @@ impl Engine {
         let drop_rx = lock(&self.runtimes).register(&runtime);
         self.ensure_task_on(&runtime);
         // The background task's own runtime needs no exit guard, because dropping the task detects the shutdown.
-        if let Some(drop_rx) = drop_rx
-            && self.task_runtime() != Some(runtime.id())
-        {
+        if self.task_runtime() == Some(runtime.id()) {
+            return;
+        }
+        if let Some(drop_rx) = drop_rx {
             let guard = RuntimeExitGuard { engine: Arc::downgrade(self), runtime: runtime.id() };
             rt::spawn(&runtime, async move {
                 let _guard = guard;
@@ -157,8 +158,9 @@ impl Engine {
         }
         if self.registry.oldest_work_due_at().is_some_and(|at| at + MAX_TASK_DELAY <= clock::now())
         {
-            let registry = self.registry.clone();
+            let registry = Arc::downgrade(&self.registry);
             rt::spawn(&runtime, async move {
+                let Some(registry) = registry.upgrade() else { return };
                 registry.retry_due_releases();
                 registry.emit_queued_losses();
             });
