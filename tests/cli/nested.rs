@@ -103,6 +103,9 @@ async fn run_that_gives_up_on_enclosing_lock_warns_once_and_keeps_exit_code() {
         let line = format!("-q {outer} k redlatch -q --node-timeout=10s run -E 7 {inner} k true");
         let ended = run_on(&servers, &line.split(' ').collect::<Vec<_>>()).await;
         assert_eq!(ended.assert_code(7).err.matches(WARNING).count(), 1, "{line}: {ended:?}");
+        if !inner.starts_with("--wait") {
+            ended.assert_stderr("this command is skipped");
+        }
     }
 }
 

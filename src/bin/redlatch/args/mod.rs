@@ -82,8 +82,8 @@ pub(crate) struct Options {
     /// The time counts from the start of the outage, or from the start of redlatch if that is later. The exit code is
     /// then 69. `run --no-wait`, and `run --once` without --wait, do not wait for a holder, but do retry an outage for this
     /// long, and at most for half of --min-hold or --once. With 0, an outage fails within a node timeout or two. A wrong
-    /// password or a missing ACL permission fails at once. `lead` keeps retrying through outages. The option has no effect
-    /// on `ping`, `inspect`, `list` and `break`.
+    /// password or a missing ACL permission fails at once. `lead` keeps retrying through outages. All other subcommands,
+    /// such as `ping`, `inspect`, `list` and `break`, ignore this option.
     #[arg(long, global = true, value_name = "TIME", value_parser = time::parse)]
     pub(crate) outage_patience: Option<Duration>,
 
