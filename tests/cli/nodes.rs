@@ -226,6 +226,23 @@ async fn nodes_and_nodes_file_together_are_refused_on_either_side_of_subcommand(
     assert!(server.dump_all().is_empty());
 }
 
+#[tokio::test]
+async fn different_nodes_before_and_after_subcommand_are_refused() {
+    let (servers, workdir) = (Server::start_many(2), WorkDir::new());
+    let by_url = [0, 1].map(|n| format!("--nodes={}", servers[n].url()));
+    let by_file = [0, 1].map(|n| {
+        let file = workdir.path(&n.to_string());
+        std::fs::write(&file, servers[n].url()).unwrap();
+        format!("--nodes-file={}", file.display())
+    });
+    for [one, other] in [by_url, by_file] {
+        let ended = run(bare_command(&[&one, "run", &other, "k", "true"])).await;
+        ended.assert_code(64).assert_stderr("before and after the subcommand");
+        run(bare_command(&[&one, "run", &one, "k", "echo", &other])).await.assert_code(0);
+    }
+    assert!(servers[1].dump_all().is_empty());
+}
+
 /// While SIGCHLD is ignored, the kernel discards the exit statuses of children.
 #[cfg(target_os = "linux")]
 #[tokio::test]

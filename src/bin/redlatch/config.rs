@@ -207,14 +207,8 @@ enum UrlSource {
 /// Parses the nodes from either `--nodes-file` or `--nodes`, or else from `REDLATCH_NODES`, and stores their
 /// URLs in `options.nodes`. An error identifies the URL by its line or position.
 fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
+    check_node_options(options)?;
     let (text, source) = match &options.nodes_file {
-        // clap's `conflicts_with` misses a pair that has the subcommand between its options.
-        Some(_) if !options.nodes.is_empty() => {
-            return Err(Failure::Usage(
-                "--nodes cannot be combined with --nodes-file: keep the one with the servers that the other hosts use"
-                    .to_owned(),
-            ));
-        }
         Some(path) => {
             let text = NamedFile::new("--nodes-file", path.clone()).read()?;
             (text, UrlSource::File(path.display().to_string()))
@@ -252,6 +246,20 @@ fn load_nodes(options: &mut Options) -> Result<Vec<Node>, Failure> {
         options.lost_prefix.get_or_insert(LostPrefix::NotInherited);
     }
     nodes
+}
+
+/// Rejects a command line that names servers which would not be used. clap compares options only on one side of the subcommand.
+fn check_node_options(options: &Options) -> Result<(), Failure> {
+    let problem = if options.nodes_file.is_some() && !options.nodes.is_empty() {
+        "--nodes cannot be combined with --nodes-file"
+    } else if options.has_replaced_nodes() {
+        "the servers before and after the subcommand differ"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::Usage(format!(
+        "{problem}: name the servers in one place, and the same as on the other hosts"
+    )))
 }
 
 fn no_nodes_message(source: &UrlSource) -> String {

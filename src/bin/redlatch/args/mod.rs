@@ -44,6 +44,14 @@ pub(crate) struct Cli {
     pub(crate) task: Task,
 }
 
+// Only the options before the subcommand. In `Cli`, clap replaces each of them that is repeated after the subcommand.
+#[derive(Debug, Parser)]
+#[command(allow_external_subcommands = true)]
+struct LeadingOptions {
+    #[command(flatten)]
+    options: Options,
+}
+
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Servers and output")]
 pub(crate) struct Options {
@@ -113,6 +121,14 @@ pub(crate) struct Options {
 impl Options {
     pub(crate) fn node_timeout(&self) -> Duration {
         self.node_timeout.unwrap_or(Duration::from_millis(500))
+    }
+
+    /// Whether a `--nodes` or `--nodes-file` after the subcommand has replaced a different one before it.
+    pub(crate) fn has_replaced_nodes(&self) -> bool {
+        LeadingOptions::try_parse().is_ok_and(|LeadingOptions { options: leading }| {
+            !leading.nodes.is_empty() && leading.nodes != self.nodes
+                || leading.nodes_file.is_some() && leading.nodes_file != self.nodes_file
+        })
     }
 
     /// Caps a TTL that the user did not choose at the restart quarantine, which no TTL may exceed.
