@@ -210,7 +210,7 @@ async fn timer_requests_beyond_one_pass_are_served_without_another_wakeup() {
     guards.iter().for_each(|guard| fixture.scheduler.registry.request_timers(guard.claim()));
     assert!(fixture.scheduler.take_due_batch(clock::now()).is_none());
     assert_eq!(fixture.scheduler.renewal_timers.len(), MAX_LOCKS_PER_PASS);
-    assert!(fixture.next_batch().await.is_none());
+    assert!(timeout(INTERVAL, fixture.scheduler.next()).await.is_err());
     assert_eq!(fixture.scheduler.renewal_timers.len(), guards.len());
 }
 

@@ -75,17 +75,17 @@ async fn every_kind_of_lock_is_extended_and_keeps_its_tokens(fixture: Fixture) {
     let holder = fixture.manager();
     for (n, manager) in fenced_and_unfenced_manager(&fixture).iter().enumerate() {
         use_and_release(&fixture, &format!("used:{n}")).await;
-        let kinds: [(_, fn(LockRequest) -> LockRequest); _] = [
-            ("generated", |request| request),
-            ("named", |request| request.holder("web-1")),
-            ("chosen", |request| request.owner(OwnerToken::new("job-7").unwrap())),
-            ("chosen at random", |request| request.owner(OwnerToken::random())),
-            ("unfenced", LockRequest::unfenced),
-            ("used", LockRequest::unfenced),
-        ];
-        for (kind, configure) in kinds {
+        for kind in ["generated", "named", "chosen", "chosen at random", "unfenced", "used"] {
             let key = format!("{kind}:{n}");
-            let owner = forgotten(&fixture, configure(holder.lock(&key))).await;
+            let request = holder.lock(&key);
+            let request = match kind {
+                "named" => request.holder("web-1"),
+                "chosen" => request.owner(OwnerToken::new("job-7").unwrap()),
+                "chosen at random" => request.owner(OwnerToken::random()),
+                "unfenced" | "used" => request.unfenced(),
+                _ => request,
+            };
+            let owner = forgotten(&fixture, request).await;
             assert_extends(&fixture, manager, &key, &owner).await;
             manager.release(&key, &owner).await.unwrap();
         }

@@ -56,7 +56,7 @@ async fn lock_is_kept_through_pause_of_servers(fixture: Fixture) {
     let manager = LockManager::quorum(nodes).build().unwrap();
     let renewal = lock_and_renew(&manager).await;
     let pause = async {
-        sleep(TTL / 3 - millis(200)).await;
+        sleep(TTL * 3 / 10).await;
         fixture.servers().iter().for_each(|server| server.pause());
         sleep(millis(1_500)).await;
         fixture.servers().iter().for_each(|server| server.resume());
