@@ -209,6 +209,8 @@ async fn existing_guard_keeps_its_deadline_and_its_drop_releases(fixture: Fixtur
 }
 
 async fn drop_of_guard_during_call_releases_lock(fixture: Fixture) {
+    // Otherwise the release overtakes the extend, which is resent after `NOSCRIPT`.
+    fixture.preload_scripts().await;
     let manager = fixture.manager();
     for polls in 1.. {
         let guard = manager.lock("k").await.unwrap();
@@ -218,6 +220,7 @@ async fn drop_of_guard_during_call_releases_lock(fixture: Fixture) {
             assert!(polls > 2, "no guard was dropped in the second round trip");
             break;
         }
+        wait_until_all_reply(&manager).await;
         drop(guard);
         assert_matches!(call.await, Err(Error::NotHeld { .. }), "after {polls} polls");
         fixture.wait_until_empty("k").await;
