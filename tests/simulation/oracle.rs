@@ -204,14 +204,12 @@ impl Oracle {
             if command.may_set_key() {
                 let is_released = lock(&self.state).released.contains(&entry);
                 let is_adopted = matches!(command, Command::Touch { .. }) && self.is_exempt(owner);
-                // A forgotten claim may send its adoption after a release by owner token, which must then have no effect.
-                let is_refused_adoption =
+                // A forgotten claim may send its adoption after a release by owner token. That must not create the key, but
+                // extends one that a delayed acquire on another connection has created since.
+                let is_late_adoption =
                     matches!(command, Command::Touch { mode: TouchMode::Adopt, .. })
-                        && !matches!(
-                            response,
-                            Response::Granted { .. } | Response::AlreadyOwned { .. }
-                        );
-                self.check(!is_released || is_adopted || is_refused_adoption, || {
+                        && !matches!(response, Response::Granted { .. });
+                self.check(!is_released || is_adopted || is_late_adoption, || {
                     format!("{owner}: {response:?} after its release on the same connection")
                 });
             } else if matches!(command, Command::Release { .. }) {
