@@ -102,7 +102,8 @@ impl Connection {
             }
             OutgoingRequest::Command(claim_cmd) => {
                 let decided = Condition::RoundDecided { round: claim_cmd.round_command.round };
-                // An attempt may still need the vote after its first round, if another vote is discarded.
+                // An attempt may still need the vote after its first round, if another vote is discarded. A withdrawn claim that
+                // was never held gets here only as a forgotten adoption, such as that of `LockManager::try_extend`.
                 let claim = &claim_cmd.claim;
                 (claim.was_held() || claim.is_withdrawn())
                     && claim.read(|state| state.is_met(decided))

@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Once a release retry or a loss has waited this long for the background task, a call on another runtime spawns a standby task
-/// for it. The background task's runtime may never run again, and both keep their ended locks in memory.
+/// for it. The background task's runtime may never run again, and each queued retry or loss keeps its lock in memory.
 const MAX_TASK_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the background task. Dropping it, as a runtime shutdown does, restarts the task on another runtime.
@@ -137,7 +137,7 @@ struct RuntimeExitGuard {
 
 impl Engine {
     /// Starts the background task if it is not running and a runtime is available. Also records that runtime as one
-    /// that the task can move to, and spawns a standby task on it after [`MAX_TASK_DELAY`].
+    /// that the task can move to, and spawns a standby task on it if queued work has waited for [`MAX_TASK_DELAY`].
     pub(crate) fn ensure_task(self: &Arc<Self>) {
         let Some(runtime) = self.settings.background.runtime() else { return };
         if self.task_runtime() == Some(runtime.id()) {

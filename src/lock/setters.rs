@@ -218,7 +218,7 @@ macro_rules! setters {
         /// see [`RenewalEvent::Failed`](crate::RenewalEvent::Failed). Each loss is reported once, which may be just after `run` or
         /// another call has returned it. [`close`](crate::LockManager::close) reports the outstanding ones on its own thread.
         /// If the background task is stalled, a later acquire on another runtime spawns a task there, which reports the losses of
-        /// guards that have ended. So calls can overlap.
+        /// guards that have ended. So calls of the callback can overlap.
         ///
         /// Tasks that the callback spawns run on the runtime on which you call this method, if there is one. They wait while that
         /// runtime is stalled, and do not run at all if it has ended.
