@@ -50,6 +50,7 @@ struct Faults {
     hold_requests: bool,
     drop_replies: bool,
     hold_replies: bool,
+    hold_replies_from: Option<&'static str>,
     disconnect_all_on: Option<&'static str>,
     disconnect_on: Option<&'static str>,
     reject_scripts: Option<&'static str>,
@@ -127,6 +128,11 @@ impl Proxy {
     /// Forwards requests but holds back every reply until [`heal`](Self::heal).
     pub(crate) fn hold_replies(&self) {
         self.shared.faults().hold_replies = true;
+    }
+
+    /// Starts to [hold back replies](Self::hold_replies) at the next request that contains `text`.
+    pub(crate) fn hold_replies_from(&self, text: &'static str) {
+        self.shared.faults().hold_replies_from = Some(text);
     }
 
     /// Forwards replies again, including those held back. Faults that affect requests stay enabled.
@@ -296,6 +302,12 @@ impl Shared {
         must_disconnect
     }
 
+    fn maybe_hold_replies(&self, chunk: &[u8]) {
+        let mut faults = self.faults();
+        let is_in_chunk = |text: &mut &str| String::from_utf8_lossy(chunk).contains(*text);
+        faults.hold_replies |= faults.hold_replies_from.take_if(is_in_chunk).is_some();
+    }
+
     /// Sends the fake `INFO` reply if one is set and `chunk` contains that command. Returns whether it did.
     fn maybe_fake_info(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
         let info = self.info().clone().filter(|_| chunk.windows(8).any(|it| it == b"\r\nINFO\r\n"));
@@ -416,6 +428,7 @@ fn spawn_pumps(id: usize, client: TcpStream, server: TcpStream, shared: &Arc<Sha
     let (outbound, to_client, upstream) = (Arc::clone(shared), copy(&client), copy(&server));
     spawn(move || {
         outbound.forward((id, Frame::Command), from_client, to_server, |chunk| {
+            outbound.maybe_hold_replies(chunk);
             !outbound.maybe_disconnect(chunk, &to_client)
                 && outbound.filter_request(id)
                 && !outbound.is_blackholed(id)

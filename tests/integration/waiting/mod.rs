@@ -10,5 +10,6 @@ mod not_waiting;
 mod outage;
 mod queue;
 mod short_outages;
+mod subscribe_in_flight;
 mod turn_key;
 mod yielding;
