@@ -1,5 +1,7 @@
 //! Command line conventions, and habits that users bring from similar tools.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
 use crate::process::{Running, bare_command, redlatch, run, run_on};
@@ -176,6 +178,14 @@ async fn version_lists_features_only_with_verbose() {
         let features = output_text.strip_prefix(version).unwrap();
         assert!(features.starts_with("features: cluster, sentinel, tls-rustls"), "{output_text}");
     }
+}
+
+#[tokio::test]
+async fn version_is_printed_beside_argument_that_is_not_utf8() {
+    let mut command = bare_command(&["-V"]);
+    command.arg(OsStr::from_bytes(b"caf\xe9"));
+    let version = concat!("redlatch ", env!("CARGO_PKG_VERSION"), "\n");
+    assert_eq!(run(command).await.assert_code(0).out, version);
 }
 
 #[tokio::test]
