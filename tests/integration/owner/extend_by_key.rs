@@ -25,6 +25,8 @@ everywhere!(
 on_servers!(
     foreign_lock_is_extended,
     key_without_expiry_gets_one,
+    fencing_counter_outlives_extended_lock,
+    lock_without_fencing_counter_gets_none,
     cancelled_call_does_not_release_lock,
     drop_of_guard_during_call_releases_lock,
     value_with_mark_is_not_extended_as_owner_token
@@ -111,6 +113,45 @@ async fn key_without_expiry_gets_one(fixture: Fixture) {
         server.command(&["SET", "k", "theirs"]);
     }
     assert_extends(&fixture, &fixture.manager(), "k", &OwnerToken::new("theirs").unwrap()).await;
+}
+
+async fn fencing_counter_outlives_extended_lock(fixture: Fixture) {
+    let builder = || fixture.builder().fencing_retention(SHORT_TTL);
+    let (fenced, unfenced) = (builder().build().unwrap(), builder().unfenced().build().unwrap());
+    let chosen = |key| fenced.lock(key).owner(OwnerToken::new("job-7").unwrap());
+    for (manager, request, key) in [
+        (&fenced, fenced.lock("a"), "a"),
+        (&fenced, chosen("b"), "b"),
+        (&unfenced, chosen("c"), "c"),
+    ] {
+        let (owner, fence) = (forgotten(&fixture, request).await, format!("{{{key}}}:fence"));
+        assert!(!fixture.pttl_exceeds(&fence, LONG_TTL), "{key}");
+        manager.try_extend(key, &owner, LONG_TTL).await.unwrap();
+        eventually("every server has extended the counter", async || {
+            fixture.pttl_exceeds(&fence, LONG_TTL)
+        })
+        .await;
+    }
+}
+
+async fn lock_without_fencing_counter_gets_none(fixture: Fixture) {
+    let (servers, foreign_owner) = (fixture.servers(), OwnerToken::new("theirs").unwrap());
+    for (n, manager) in fenced_and_unfenced_manager(&fixture).iter().enumerate() {
+        let (unfenced, foreign) = (format!("unfenced:{n}"), format!("foreign:{n}"));
+        let owner = forgotten(&fixture, manager.lock(&unfenced).unfenced()).await;
+        for server in servers {
+            assert!(server.foreign_lock(&foreign, foreign_owner.as_str(), SHORT_TTL));
+        }
+        for (key, owner) in [(&unfenced, &owner), (&foreign, &foreign_owner)] {
+            manager.try_extend(key, owner, LONG_TTL).await.unwrap();
+            eventually("every server has extended the key", async || {
+                fixture.pttl_exceeds(key, SHORT_TTL)
+            })
+            .await;
+            let fence = format!("{{{key}}}:fence");
+            assert!(servers.iter().all(|server| server.get(&fence).is_none()), "{key}");
+        }
+    }
 }
 
 #[tokio::test]
