@@ -1,11 +1,18 @@
 //! The background task is on a runtime that never runs again. Work that is queued for it must not keep ended locks in memory.
 
+use std::sync::mpsc::channel;
+
 use redlatch::{LockManager, LossReason};
+use tokio::runtime::Builder;
+use tokio::task;
+use tokio::time::sleep;
 
 use crate::support::idle_task::{
     LiveLocks, assert_released_locks_are_freed, idle_and_running_runtime,
 };
-use crate::support::{Events, Fixture, MAX_WAIT, block_until, everywhere_outside, pool_node};
+use crate::support::{
+    Events, Fixture, MAX_WAIT, block_until, everywhere_outside, millis, pool_node,
+};
 
 everywhere_outside!(released_locks_are_freed, loss_found_by_release_is_reported_and_freed);
 
@@ -56,4 +63,31 @@ fn loss_found_by_release_is_reported_and_freed(fixture: Fixture) {
         events.losses() == [LossReason::Taken]
     });
     live.wait_until_freed();
+}
+
+#[test]
+fn loss_is_reported_in_standby_task_only_after_one_second() {
+    let manager = Fixture::in_memory(1).manager_without_stall_check();
+    let (_idle, _) = idle_and_running_runtime(&manager);
+    let paused = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    // The future of `block_on` is not a task, so a callback inside the acquire has no task ID.
+    paused.block_on(async {
+        let (task_id_tx, task_id_rx) = channel();
+        let request =
+            manager.lock("k").on_renewal(move |_| task_id_tx.send(task::try_id()).unwrap());
+        let guard = request.auto_renew().await.unwrap();
+        manager.release("k", guard.owner_token()).await.unwrap();
+        assert!(guard.release().await.unwrap_err().is_not_held());
+        let acquire_and_run_tasks = async || {
+            drop(manager.lock("other").await.unwrap());
+            sleep(millis(1)).await;
+        };
+
+        sleep(millis(999)).await;
+        acquire_and_run_tasks().await;
+        assert!(task_id_rx.try_recv().is_err(), "the loss was reported after 999 ms");
+        acquire_and_run_tasks().await;
+        let task_id = task_id_rx.try_recv().expect("the loss is reported after 1 s");
+        assert!(task_id.is_some(), "the callback ran inside the acquire");
+    });
 }
