@@ -62,6 +62,8 @@ pub(super) struct State {
     votes: BTreeMap<(String, String), Attempt>,
     /// Owners whose keys may legitimately stay until they expire.
     exempt: BTreeSet<String>,
+    /// Owners with an adoption whose claim is forgotten, so that it may still be sent.
+    forgotten_adoptions: BTreeSet<String>,
     processes: BTreeMap<String, Arc<Process>>,
     pub(super) completions: Completions,
     pub(super) terms: Terms,
@@ -208,7 +210,8 @@ impl Oracle {
                 // extends one that a delayed acquire on another connection has created since.
                 let is_late_adoption =
                     matches!(command, Command::Touch { mode: TouchMode::Adopt, .. })
-                        && !matches!(response, Response::Granted { .. });
+                        && !matches!(response, Response::Granted { .. })
+                        && lock(&self.state).forgotten_adoptions.contains(owner.as_str());
                 self.check(!is_released || is_adopted || is_late_adoption, || {
                     format!("{owner}: {response:?} after its release on the same connection")
                 });
@@ -493,6 +496,11 @@ impl Oracle {
     /// Allows this owner's keys to stay until they expire.
     pub(super) fn exempt(&self, owner: &OwnerToken) {
         lock(&self.state).exempt.insert(owner.as_str().to_owned());
+    }
+
+    /// Called before `LockManager::try_extend`, which forgets the claim of its adoption.
+    pub(super) fn on_extend_by_owner(&self, owner: &OwnerToken) {
+        lock(&self.state).forgotten_adoptions.insert(owner.as_str().to_owned());
     }
 
     /// Records that `process` has adopted the lock, and is now responsible for releasing it.

@@ -181,6 +181,7 @@ impl Held<'_> {
             2 => {
                 self.host.process.enter(|| guard.forget());
                 if self.kind != Kind::Reader && rng.chance(50) {
+                    self.deployment.sim.oracle.on_extend_by_owner(&owner);
                     let extend = other.manager.try_extend(KEY, &owner, TTL);
                     self.call(other, "extend by owner", || !stands, extend).await;
                 }
