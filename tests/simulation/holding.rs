@@ -31,6 +31,7 @@ impl Worker {
                 let (key, is_reader) = (guard.key().to_owned(), guard.is_shared());
                 guard.forget();
                 let manager = self.client().manager();
+                self.sim.oracle.on_extend_by_owner(&owner);
                 let result = manager.try_extend(key, &owner, self.sim.plan.ttl(rng)).await;
                 self.log(format_args!("extends {owner} by key: {result:?}"));
                 self.sim.oracle.check_result(&result);
