@@ -285,8 +285,7 @@ impl Shared {
 
     /// Disconnects if `chunk` contains a command that is configured to trigger it. Returns whether it did.
     fn maybe_disconnect(&self, chunk: &[u8], client: &TcpStream) -> bool {
-        let has_command =
-            |command: &str| chunk.windows(command.len()).any(|window| window == command.as_bytes());
+        let has_command = |command| contains(chunk, command);
         let (disconnect_all_on, disconnect_on) = {
             let faults = self.faults();
             (faults.disconnect_all_on, faults.disconnect_on)
@@ -304,13 +303,14 @@ impl Shared {
 
     fn maybe_hold_replies(&self, chunk: &[u8]) {
         let mut faults = self.faults();
-        let is_in_chunk = |text: &mut &str| String::from_utf8_lossy(chunk).contains(*text);
-        faults.hold_replies |= faults.hold_replies_from.take_if(is_in_chunk).is_some();
+        if faults.hold_replies_from.take_if(|text| contains(chunk, text)).is_some() {
+            faults.hold_replies = true;
+        }
     }
 
     /// Sends the fake `INFO` reply if one is set and `chunk` contains that command. Returns whether it did.
     fn maybe_fake_info(&self, chunk: &[u8], mut client: &TcpStream) -> bool {
-        let info = self.info().clone().filter(|_| chunk.windows(8).any(|it| it == b"\r\nINFO\r\n"));
+        let info = self.info().clone().filter(|_| contains(chunk, "\r\nINFO\r\n"));
         let Some(info) = info else { return false };
         drop(client.write_all(format!("${}\r\n{info}\r\n", info.len()).as_bytes()));
         true
@@ -400,6 +400,10 @@ impl Shared {
     fn sockets(&self) -> std::sync::MutexGuard<'_, Vec<TcpStream>> {
         self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn contains(chunk: &[u8], text: &str) -> bool {
+    chunk.windows(text.len()).any(|window| window == text.as_bytes())
 }
 
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {

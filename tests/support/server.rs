@@ -231,6 +231,10 @@ impl Server {
         keys.into_iter().map(dump).collect()
     }
 
+    pub(crate) fn subscriber_count(&self, channel: &str) -> u64 {
+        self.query::<(String, u64)>(&["PUBSUB", "NUMSUB", channel]).1
+    }
+
     /// The fencing counter in `key`.
     pub(crate) fn counter(&self, key: &str) -> Option<u64> {
         let text = self.get(key)?;

@@ -15,7 +15,7 @@ mod idle_task;
 mod overdue;
 mod plain_threads;
 mod progress;
-mod runtimes;
+pub(crate) mod runtimes;
 mod stack;
 mod stall;
 #[cfg(target_os = "linux")]

@@ -143,7 +143,7 @@ async fn short_wait_for_permit_sends_no_more_commands_in_large_group() {
     without_timers(async {
         let release = async {
             // A waiter subscribes after its first search.
-            while server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k#0}:released"]).1 == 0 {
+            while server.subscriber_count("{k#0}:released") == 0 {
                 tokio::task::yield_now().await;
             }
             drop(held.pop());

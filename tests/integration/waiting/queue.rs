@@ -305,8 +305,7 @@ async fn unused_channel_is_unsubscribed_while_new_subscriptions_outpace_replies(
             tokio::time::sleep(millis(10)).await;
         }
     });
-    let subscriber_count =
-        || server.query::<(String, u64)>(&["PUBSUB", "NUMSUB", "{k0}:released"]).1;
+    let subscriber_count = || server.subscriber_count("{k0}:released");
     eventually("the first waiter subscribes", async || subscriber_count() == 1).await;
     first.abort();
     eventually("the first waiter's channel is unsubscribed", async || subscriber_count() == 0)

@@ -1,9 +1,9 @@
 //! A waiter, a connection or a runtime ends after the server has run a `SUBSCRIBE`, and before its reply arrives.
 
 use redlatch::{LockGuard, LockManager};
-use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
+use crate::runtime::runtimes::threaded;
 use crate::support::{Fixture, LONG_TTL, MAX_WAIT, Proxy, eventually, pool_node};
 
 const CHANNEL: &str = "{k}:released";
@@ -36,7 +36,7 @@ impl Setup {
 
     async fn assert_subscribes_again(&self) {
         eventually("the old connection is closed", async || {
-            self.fixture.servers()[0].query::<(String, u64)>(&["PUBSUB", "NUMSUB", CHANNEL]).1 == 0
+            self.fixture.servers()[0].subscriber_count(CHANNEL) == 0
         })
         .await;
         self.proxy.resume_replies();
@@ -68,8 +68,7 @@ async fn channel_is_subscribed_again_after_connection_breaks() {
 #[test]
 fn channel_is_subscribed_again_after_runtime_of_subscriber_shuts_down() {
     let setup = Setup::new();
-    let [first, second] = [(); 2]
-        .map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
+    let (first, second) = (threaded(), threaded());
     first.spawn(setup.manager.lock("other").wait_timeout(LONG_TTL).acquire());
     second.block_on(async {
         setup.fixture.wait_for_subscriber("other").await;
