@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::Write as _;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
-use std::thread::sleep;
+use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
 use redlatch::deadpool_redis::redis::{self, FromRedisValue, Value};
 
 use super::server_process::{self, SENTINEL, ServerProcess, connect};
 use super::shared_process::{raise_descriptor_limit, uninterrupted};
-use super::wait::MAX_WAIT;
+use super::wait::{MAX_WAIT, block_until};
 
 /// One server on a free loopback port, without persistence, killed when dropped.
 #[derive(Debug)]
@@ -59,6 +59,21 @@ impl Server {
             assert!(Instant::now() < deadline, "BGSAVE did not fail: {}", self.process.log());
             sleep(Duration::from_millis(3));
         }
+    }
+
+    /// Makes the server reply with `BUSY` until the script is killed, which ends the returned thread.
+    pub(crate) fn start_endless_script(&self) -> JoinHandle<()> {
+        self.command(&["CONFIG", "SET", "lua-time-limit", "1"]);
+        let client = redis::Client::open(self.url()).expect("the URL is valid");
+        let mut connection = client.get_connection().expect("the server accepts connections");
+        let script = spawn(move || {
+            let result = build_command(&["EVAL", "while true do end", "0"]).exec(&mut connection);
+            result.expect_err("the script ends only when it is killed");
+        });
+        block_until("the server replies BUSY", || {
+            self.try_query::<()>(&["PING"]).is_err_and(|error| error.code() == Some("BUSY"))
+        });
+        script
     }
 
     /// Starts a Sentinel with this configuration.
@@ -255,6 +270,14 @@ impl Server {
     /// Scripts run so far.
     pub(crate) fn script_calls(&self) -> u64 {
         self.calls("eval") + self.calls("evalsha")
+    }
+
+    /// The number of error replies with this code, such as `NOPERM`.
+    pub(crate) fn error_count(&self, code: &str) -> u64 {
+        let stats: String = self.query(&["INFO", "errorstats"]);
+        let prefix = format!("errorstat_{code}:count=");
+        let count = stats.lines().find_map(|line| line.strip_prefix(&prefix));
+        count.map_or(0, |count| count.trim().parse().expect("a count is a number"))
     }
 
     pub(crate) fn reset_calls(&self) {

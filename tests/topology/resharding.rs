@@ -104,12 +104,7 @@ async fn assert_waiter_outlasts_migration(cluster: &Cluster, node: Node) {
 
 /// The number of `TRYAGAIN` errors that these servers have returned.
 fn tryagain_count(servers: &[Server]) -> u64 {
-    let count_on = |server: &Server| {
-        let stats: String = server.query(&["INFO", "errorstats"]);
-        let count = stats.lines().find_map(|line| line.strip_prefix("errorstat_TRYAGAIN:count="));
-        count.map_or(0, |count| count.trim().parse::<u64>().expect("a count is a number"))
-    };
-    servers.iter().map(count_on).sum()
+    servers.iter().map(|server| server.error_count("TRYAGAIN")).sum()
 }
 
 /// A removed server forgets the cluster, and replies `CLUSTERDOWN` instead of redirecting.

@@ -1,9 +1,7 @@
 //! A cluster uses no other Redis that has got the address of one of its servers, but still uses its own servers.
 
-use std::thread;
-
 use futures_util::future::join_all;
-use redlatch::deadpool_redis::redis::{self, Value};
+use redlatch::deadpool_redis::redis::Value;
 use redlatch::{Error, LockManager, Node, Once};
 
 use crate::cluster_fixture::{Cluster, lists_as_master, node_id, wait_until};
@@ -58,7 +56,7 @@ async fn server_that_was_busy_during_connect_is_checked_later() {
         let server = if is_member { &proxied.cluster.servers[1] } else { &other };
         proxied.proxies[1].set_upstream(server);
         let manager = new_manager(&proxied);
-        let script = start_endless_script(server);
+        let script = server.start_endless_script();
         let _guard = with_timeout(manager.lock(KEY_ON_FIRST_MASTER).acquire()).await.unwrap();
         server.command(&["SCRIPT", "KILL"]);
         script.join().unwrap();
@@ -290,15 +288,4 @@ fn fail_over(cluster: &Cluster) {
     for server in cluster.servers.iter().filter(|server| server.port() != master.port()) {
         wait_until("the new master is listed", || lists_as_master(server, &id));
     }
-}
-
-/// Makes `server` reply with `BUSY` until the script is killed.
-fn start_endless_script(server: &Server) -> thread::JoinHandle<()> {
-    server.command(&["CONFIG", "SET", "lua-time-limit", "1"]);
-    let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    let script = thread::spawn(move || {
-        redis::cmd("EVAL").arg("while true do end").arg(0).exec(&mut connection).unwrap_err();
-    });
-    wait_until("the server is busy", || server.try_query::<Value>(&["PING"]).is_err());
-    script
 }

@@ -1,9 +1,8 @@
 //! Short outages: waiters survive them at any position in the queue.
 
-use std::net::TcpStream;
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{assert_matches, io::Write};
 
 use redlatch::{Error, LockGuard, LockManager, LockRequest, OwnerToken, Result};
 use tokio::task::JoinHandle;
@@ -152,15 +151,10 @@ async fn waiter_survives_failed_rdb_save() {
 
 #[tokio::test]
 async fn waiter_survives_busy_script() {
-    let server = Server::start_with(&["--lua-time-limit", "1"]);
+    let server = Server::start();
     let manager = LockManager::single(server.url()).node_timeout(secs(10)).build().unwrap();
     drop(manager.ping().await);
-    let mut other = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
-    other.write_all(b"EVAL \"while true do end\" 0\r\n").unwrap();
-    eventually("the server replies BUSY", async || {
-        server.try_query::<()>(&["EXISTS", "k"]).is_err_and(|error| error.code() == Some("BUSY"))
-    })
-    .await;
+    let _script = server.start_endless_script();
     let waiter = spawn_waiter_in_outage(&manager).await;
     server.command(&["SCRIPT", "KILL"]);
     with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
