@@ -9,6 +9,7 @@ mod hand_over;
 mod not_waiting;
 mod outage;
 mod queue;
+mod refused_subscribe;
 mod short_outages;
 mod subscribe_in_flight;
 mod turn_key;
