@@ -1,6 +1,10 @@
 //! The `run_once` workload and its oracle checks.
 
-use std::{collections::BTreeSet, sync::Mutex, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +14,7 @@ use super::{
     plan::Plan,
     process::now,
 };
-use crate::{LockGuard, LockRequest, Once, OwnerToken, rt::lock};
+use crate::{LockGuard, LockRequest, Once, OwnerToken, rt::lock, types::validity::majority_size};
 
 /// The oracle's record of `run_once` calls.
 #[derive(Default)]
@@ -19,6 +23,8 @@ pub(super) struct Completions {
     done: Vec<Done>,
     /// The key and owner token of each successful run.
     succeeded: BTreeSet<(String, String)>,
+    /// For each key and server, when the server last refused a command because of a done mark.
+    refusals: BTreeMap<String, BTreeMap<String, Instant>>,
 }
 
 /// A key that is marked as done, so that no client may acquire it.
@@ -71,7 +77,7 @@ impl Worker {
             }
         }
         if let Some(Ok(Once::Done { .. })) = outcome {
-            sim.oracle.check_done_reported(key);
+            sim.oracle.check_done_reported(key, started);
         }
         self.log(format_args!("run_once {key}, keep {done_ttl:?}: {outcome:?}"));
         self.record_outcome(outcome.map(|outcome| outcome.map(drop)));
@@ -92,8 +98,22 @@ impl Oracle {
         lock(&self.state).completions.done.push(Done { key, confirmed: now(), expires });
     }
 
-    /// Checks that a key reported as done had a successful run.
-    pub(super) fn check_done_reported(&self, key: &str) {
+    /// Records that `server` has refused a command because `key` has a done mark.
+    pub(super) fn on_refused_as_done(&self, server: &str, key: &str) {
+        let refusals = &mut lock(&self.state).completions.refusals;
+        refusals.entry(key.to_owned()).or_default().insert(server.to_owned(), now());
+    }
+
+    /// Checks that a key reported as done had a successful run, and that enough servers to prevent a majority had its mark
+    /// at some moment since the request `started`. A client can only know that from their refusals.
+    pub(super) fn check_done_reported(&self, key: &str, started: Instant) {
+        let marked_count = (lock(&self.state).completions.refusals.get(key))
+            .map_or(0, |servers| servers.values().filter(|at| started <= **at).count());
+        self.check(self.plan.nodes - marked_count < majority_size(self.plan.nodes), || {
+            format!(
+                "{key}: reported as done, but {marked_count} servers showed a mark during the call"
+            )
+        });
         let has_succeeded =
             lock(&self.state).completions.succeeded.iter().any(|(done_key, _)| done_key == key);
         self.check(has_succeeded, || format!("{key}: reported as done, but no run succeeded"));

@@ -284,6 +284,9 @@ impl Server {
         self.sim.trace.log(server, format_args!("{conn} {call} -> {shown}"));
         self.check_order(conn, call, &response);
         oracle.record_term(&response);
+        if let Response::Refused { conflict: Conflict::Done, .. } = response {
+            oracle.on_refused_as_done(server, key);
+        }
         if let Response::Refused { expires_in: Some(ttl), conflict, .. } = response
             && ttl > if conflict == Conflict::Yielded { TURN_GRACE } else { LONG_TTL }
         {
