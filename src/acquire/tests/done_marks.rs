@@ -155,3 +155,21 @@ async fn failed_attempt_of_plain_request_clears_mark() {
 async fn successful_attempt_of_plain_request_clears_mark() {
     assert_eq!(run_once_behind_plain_request(ROUND_TRIP / 2).await, (true, Once::Ran(())));
 }
+
+/// The plain request at the head makes no attempt in this time, so it would not clear a record.
+#[tokio::test(start_paused = true)]
+async fn request_ignores_mark_found_behind_head() {
+    let fixture = marked_fixture(1).await;
+    let remove_mark = async {
+        sleep(3 * SECOND / 4).await;
+        fixture.faults[0].lose("k");
+    };
+    let outcomes = tokio::join!(
+        biased;
+        timeout(3 * SECOND / 2, fixture.manager.lock("k").unfenced().acquire()),
+        run_once_after(&fixture, Duration::ZERO, SECOND / 2),
+        run_once_after(&fixture, Duration::ZERO, SECOND),
+        remove_mark,
+    );
+    assert_matches!(outcomes, (Err(_), Once::Done { .. }, Once::Ran(()), ()));
+}
