@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use redis::{
-    Cmd, RedisResult, Value, aio::ConnectionLike, cluster_async, cluster_routing::RoutingInfo,
+    Cmd, RedisResult, Value,
+    aio::ConnectionLike,
+    cluster_async,
+    cluster_routing::{MultipleNodeRoutingInfo, ResponsePolicy, RoutingInfo},
+    cmd,
 };
 
 use super::{
@@ -37,7 +41,8 @@ impl ClusterConnection {
                 let reply = cluster.req_packed_command(cmd).await;
                 let reply = reply.map_err(|error| members.explain(error))?;
                 // redis-rs sends `PING` to all masters, but silently skips those to which it has no socket.
-                if is_command(cmd, &["PING"]) {
+                if is_command(cmd, &["PING"]) && members.check_masters().is_err() {
+                    Box::pin(update_known_topology(cluster)).await;
                     members.check_masters()?;
                 }
                 Ok(reply)
@@ -54,4 +59,13 @@ impl ClusterConnection {
             Self::Pool(cluster) => cluster.get_db(),
         }
     }
+}
+
+/// Sends `CLUSTER SLOTS`, whose reply the socket passes to [`Members`]. A manager that only pings would otherwise not find that a
+/// rejected master has been replaced. If the query fails, the known topology stays.
+async fn update_known_topology(cluster: &mut cluster_async::ClusterConnection<CheckedSocket>) {
+    // Not `RandomPrimary`: in place of the rejected master, redis-rs could pick a replica that hangs.
+    let masters = (MultipleNodeRoutingInfo::AllMasters, Some(ResponsePolicy::OneSucceeded));
+    let query = cmd("CLUSTER").arg("SLOTS").take();
+    drop(cluster.route_command(query, RoutingInfo::MultiNode(masters)).await);
 }

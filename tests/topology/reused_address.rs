@@ -49,6 +49,38 @@ async fn other_cluster_grants_no_lock_after_failover() {
     assert_rejected_after_failover(&Cluster::with_masters(1).servers[0]).await;
 }
 
+/// A service whose readiness probe fails gets no requests, so no lock command would find the new master.
+#[tokio::test]
+async fn ping_succeeds_after_failover_without_lock_command() {
+    let other = Server::start_with(&NO_REPLICATION);
+    let (proxied, _) = cluster_with_held_lock().await;
+    let manager = replace_master_between_pings(&proxied, &other).await;
+    fail_over(&proxied.cluster);
+    // Not `eventually`, which would also pass once the rejection has expired.
+    with_timeout(manager.ping()).await[0].round_trip().unwrap();
+}
+
+#[tokio::test]
+async fn ping_names_rejected_master_while_replica_hangs() {
+    let other = Server::start_with(&NO_REPLICATION);
+    let (proxied, _) = cluster_with_held_lock().await;
+    let (replica, proxy) = (&proxied.cluster.servers[4], &proxied.proxies[4]);
+    // A server lists the replica once it has received its replication offset, which a handshake sends at once.
+    for server in proxied.cluster.servers.iter().filter(|server| server.port() != replica.port()) {
+        replica.command(&["CLUSTER", "MEET", "127.0.0.1", &server.port().to_string()]);
+        wait_until("the replica is listed", || {
+            format!("{:?}", server.query::<Value>(&["CLUSTER", "SLOTS"]))
+                .contains(&node_id(replica))
+        });
+    }
+    let manager = replace_master_between_pings(&proxied, &other).await;
+    proxy.hold_replies();
+    // A query to a random server would reach the replica only sometimes.
+    for _ in 0..50 {
+        assert!(ping_names_rejected_server(&manager).await);
+    }
+}
+
 #[tokio::test]
 async fn server_that_was_busy_during_connect_is_checked_later() {
     for is_member in [true, false] {
@@ -171,11 +203,8 @@ async fn other_cluster_at_announced_address_is_rejected_although_url_lists_it() 
         advance_clock(MAX_WAIT).await;
         eventually("the manager has reconnected", async || other.servers[0].calls("ping") > 0)
             .await;
-        eventually("the server is rejected", async || {
-            let health = manager.ping().await;
-            health[0].round_trip().is_err_and(|error| all_error_text(error).contains(NOT_A_MEMBER))
-        })
-        .await;
+        eventually("the server is rejected", async || ping_names_rejected_server(&manager).await)
+            .await;
     }
 }
 
@@ -256,6 +285,20 @@ async fn cluster_with_held_lock() -> (ProxiedCluster, LockManager) {
     let manager = new_manager(&proxied);
     assert!(try_held_lock(&manager).await.is_contended());
     (proxied, manager)
+}
+
+/// Calls [`replace_master`], and returns a manager that has sent only pings, from before that until it has rejected `other`.
+async fn replace_master_between_pings(proxied: &ProxiedCluster, other: &Server) -> LockManager {
+    let manager = new_manager(proxied);
+    wait_until_all_reply(&manager).await;
+    replace_master(proxied, other);
+    eventually("the server is rejected", async || ping_names_rejected_server(&manager).await).await;
+    manager
+}
+
+async fn ping_names_rejected_server(manager: &LockManager) -> bool {
+    let health = with_timeout(manager.ping()).await;
+    health[0].round_trip().is_err_and(|error| all_error_text(error).contains(NOT_A_MEMBER))
 }
 
 fn new_manager(proxied: &ProxiedCluster) -> LockManager {
