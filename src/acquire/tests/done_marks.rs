@@ -3,7 +3,10 @@
 use std::{assert_matches, pin::pin};
 
 use futures_util::{FutureExt, future::join_all};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
 use super::*;
 use crate::{Once, engine::tests::Fixture};
@@ -40,6 +43,12 @@ async fn run_once(fixture: &Fixture) -> Once<(), ()> {
     run_once_after(fixture, Duration::ZERO, 2 * KEEP).await
 }
 
+/// Calls `run_once` in its own task, which is polled only when that waiter is woken.
+fn spawn_run_once(fixture: &Fixture) -> JoinHandle<Once<(), ()>> {
+    let request = fixture.manager.lock("k").wait_timeout(2 * KEEP);
+    tokio::spawn(async { request.run_once(KEEP, async |_| Ok(())).await.unwrap() })
+}
+
 /// Becomes the head of the queue. The returned future leaves it after a second, so that the requests that start meanwhile
 /// precede all attempts.
 fn block_queue(fixture: &Fixture) -> impl Future<Output = ()> {
@@ -62,6 +71,36 @@ async fn waiters_get_done_in_one_round_trip() {
     }
 }
 
+/// On a busy runtime, each pass of the scheduler takes as long as all other tasks that are ready.
+#[tokio::test(start_paused = true)]
+async fn waiters_get_done_in_one_pass_of_scheduler() {
+    let fixture = marked_fixture(1).await;
+    let unblock = block_queue(&fixture);
+    let head = spawn_run_once(&fixture);
+    let waiters: Vec<_> = (0..1_000).map(|_| spawn_run_once(&fixture)).collect();
+    unblock.await;
+    assert_matches!(head.await, Ok(Once::Done { .. }));
+    // The scheduler is FIFO, so this task runs after those that are ready now, and before any that they wake.
+    tokio::spawn(async {}).await.unwrap();
+    assert_eq!(waiters.iter().filter(|waiter| !waiter.is_finished()).count(), 0);
+    for waiter in waiters {
+        assert_matches!(waiter.await, Ok(Once::Done { .. }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unpolled_waiter_behind_head_does_not_delay_done() {
+    let fixture = marked_fixture(1).await;
+    let (started, unblock) = (Instant::now(), block_queue(&fixture));
+    let (mut head, mut unpolled) = (pin!(run_once(&fixture)), pin!(run_once(&fixture)));
+    assert!((&mut head).now_or_never().is_none() && (&mut unpolled).now_or_never().is_none());
+    let last = spawn_run_once(&fixture);
+    unblock.await;
+    assert_matches!(head.await, Once::Done { .. });
+    assert_eq!(last.await.unwrap(), Once::Done { retry_after: Some(599 * SECOND) });
+    assert_eq!(started.elapsed(), SECOND + ROUND_TRIP);
+}
+
 #[tokio::test(start_paused = true)]
 async fn retry_after_of_shared_mark_excludes_time_since_attempt() {
     for (delay, remaining) in [(SECOND, 598 * SECOND), (KEEP, Duration::ZERO)] {
@@ -74,6 +113,19 @@ async fn retry_after_of_shared_mark_excludes_time_since_attempt() {
         sleep(delay).await;
         assert_eq!(second.await, Once::Done { retry_after: Some(remaining) });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_polled_after_its_deadline_gets_done_without_attempt() {
+    let fixture = marked_fixture(1).await;
+    let unblock = block_queue(&fixture);
+    let mut head = pin!(run_once(&fixture));
+    let mut late = pin!(run_once_after(&fixture, Duration::ZERO, 2 * SECOND));
+    assert!((&mut head).now_or_never().is_none() && (&mut late).now_or_never().is_none());
+    unblock.await;
+    assert_matches!(head.await, Once::Done { .. });
+    sleep(2 * SECOND).await;
+    assert_matches!(late.now_or_never(), Some(Once::Done { .. }));
 }
 
 /// Several waiters time out in each round trip. If each made its own attempt, one of them would always be the head, and the
@@ -104,6 +156,19 @@ async fn request_ignores_mark_found_by_attempt_that_began_before_it() {
         });
         assert_matches!(outcomes, (Once::Done { .. }, Once::Ran(())));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_by_holder_is_not_shared_as_done() {
+    let fixture = Fixture::new(1);
+    let _held = fixture.other_manager(&[0]).lock("k").ttl(KEEP).await.unwrap();
+    let outcomes = tokio::join!(
+        biased;
+        block_queue(&fixture),
+        run_once_after(&fixture, Duration::ZERO, 10 * SECOND),
+        run_once_after(&fixture, Duration::ZERO, 5 * SECOND),
+    );
+    assert_matches!(outcomes, ((), Once::Running { .. }, Once::Running { .. }));
 }
 
 #[tokio::test(start_paused = true)]
