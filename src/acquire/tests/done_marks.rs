@@ -128,8 +128,7 @@ async fn waiter_polled_after_its_deadline_gets_done_without_attempt() {
     assert_matches!(late.now_or_never(), Some(Once::Done { .. }));
 }
 
-/// Several waiters time out in each round trip. If each made its own attempt, one of them would always be the head, and the
-/// others would get `Done` only at their deadlines.
+/// Several waiters time out in each round trip, so the head keeps changing.
 #[tokio::test(start_paused = true)]
 async fn waiters_that_time_out_do_not_delay_done_for_later_waiters() {
     let fixture = Fixture::new(1);
