@@ -4,6 +4,7 @@ use std::{assert_matches, pin::pin};
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
+    runtime::Handle,
     task::JoinHandle,
     time::{sleep, timeout},
 };
@@ -46,7 +47,7 @@ async fn run_once(fixture: &Fixture) -> Once<(), ()> {
 /// Calls `run_once` in its own task, which is polled only when that waiter is woken.
 fn spawn_run_once(fixture: &Fixture) -> JoinHandle<Once<(), ()>> {
     let request = fixture.manager.lock("k").wait_timeout(2 * KEEP);
-    tokio::spawn(async { request.run_once(KEEP, async |_| Ok(())).await.unwrap() })
+    Handle::current().spawn(async { request.run_once(KEEP, async |_| Ok(())).await.unwrap() })
 }
 
 /// Becomes the head of the queue. The returned future leaves it after a second, so that the requests that start meanwhile
@@ -81,7 +82,7 @@ async fn waiters_get_done_in_one_pass_of_scheduler() {
     unblock.await;
     assert_matches!(head.await, Ok(Once::Done { .. }));
     // The scheduler is FIFO, so this task runs after those that are ready now, and before any that they wake.
-    tokio::spawn(async {}).await.unwrap();
+    Handle::current().spawn(async {}).await.unwrap();
     assert_eq!(waiters.iter().filter(|waiter| !waiter.is_finished()).count(), 0);
     for waiter in waiters {
         assert_matches!(waiter.await, Ok(Once::Done { .. }));
