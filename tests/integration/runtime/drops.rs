@@ -1,9 +1,14 @@
 //! A dropped guard is released in the background, wherever it is dropped.
 
-use redlatch::LockGuard;
-use tokio::time::sleep_until;
+use redlatch::{LockGuard, LockManager};
+use tokio::{
+    task::coop::{consume_budget, has_budget_remaining},
+    time::sleep_until,
+};
 
-use crate::support::{Fixture, Proxy, Server, eventually, everywhere, millis, on_servers, secs};
+use crate::support::{
+    Fixture, Proxy, Server, block_until, eventually, everywhere, millis, on_servers, secs,
+};
 
 everywhere!(
     guard_dropped_in_task_is_released,
@@ -18,6 +23,7 @@ everywhere!(
 );
 
 on_servers!(
+    guard_dropped_without_tokio_budget_is_released_while_thread_blocks,
     guard_dropped_while_servers_are_paused_is_released_later,
     guard_dropped_while_disconnected_is_released,
     many_guards_dropped_during_outage_are_released_later,
@@ -102,6 +108,19 @@ async fn dropped_guard_does_not_delete_lock_of_other_owner(fixture: Fixture) {
     drop(guard);
     manager.close().await;
     assert_eq!(fixture.holder("k").await.as_deref(), Some("another-owner"));
+}
+
+/// The runtime never runs after the drop, as at an exit, so only the drop itself can write the release. That needs a URL.
+async fn guard_dropped_without_tokio_budget_is_released_while_thread_blocks(fixture: Fixture) {
+    let builder = LockManager::quorum(fixture.servers().iter().map(Server::url));
+    let manager = builder.node_timeout(secs(10)).without_stall_check().build().unwrap();
+    let guard = manager.lock("k").ttl(secs(600)).await.unwrap();
+    fixture.wait_until_set("k").await;
+    while has_budget_remaining() {
+        consume_budget().await;
+    }
+    drop(guard);
+    block_until("no server has the key", || fixture.lock_keys().is_empty());
 }
 
 async fn guard_dropped_while_servers_are_paused_is_released_later(fixture: Fixture) {
