@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use redlatch::{LockGuard, LockManager, OwnerToken};
+use redlatch::{LockGuard, LockManager, Node, OwnerToken};
 
 use crate::support::{
     Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, advance_clock, eventually, millis,
@@ -126,4 +126,73 @@ async fn pool_connection_closed_while_idle_is_replaced_without_timeout() {
     wait_until_all_reply(&native_manager([server.url()])).await;
     advance_clock(IDLE).await;
     drop(without_timers(manager.lock("k").try_acquire()).await.unwrap());
+}
+
+/// Waits until a connect has failed, and asserts that this was logged at debug level with its cause.
+async fn wait_for_failed_connect(trace: &Trace) {
+    let find = || {
+        let mut events = trace.events().into_iter();
+        events.find(|event| event.fields["message"].starts_with("connecting failed"))
+    };
+    eventually("a connect has failed", async || find().is_some()).await;
+    let event = find().unwrap();
+    assert!(event.level == "DEBUG" && event.fields.contains_key("cause"), "{event:?}");
+}
+
+/// Starts a renewal whose health check is answered only after a connect has failed. No later connect succeeds either.
+async fn assert_renewal_survives_failed_connect(node: impl FnOnce(&str) -> Node) {
+    let (server, trace) = (Server::start(), Trace::start());
+    let proxy = Proxy::start(&server);
+    let builder = LockManager::single(node(&proxy.url())).node_timeout(NODE_TIMEOUT);
+    let manager = builder.without_stall_check().build().unwrap();
+    let guard = with_timeout(manager.lock("k").ttl(LONG_TTL).auto_renew().acquire()).await.unwrap();
+    wait_until_all_reply(&manager).await;
+    proxy.stall();
+    proxy.reject_connections(0, usize::MAX);
+    advance_clock(LONG_TTL / 2).await;
+    wait_for_failed_connect(&trace).await;
+    proxy.unstall();
+    eventually("the lock is renewed", async || guard.remaining() > LONG_TTL / 2).await;
+    guard.release().await.unwrap();
+    assert!(trace.events().iter().all(|event| event.level != "WARN"), "{}", trace.text());
+}
+
+#[tokio::test]
+async fn slow_native_connection_is_kept_after_failed_connect() {
+    assert_renewal_survives_failed_connect(|url| Node::open(url).unwrap()).await;
+}
+
+#[tokio::test]
+async fn slow_pool_connection_is_kept_after_failed_connect() {
+    assert_renewal_survives_failed_connect(pool_node).await;
+}
+
+#[tokio::test]
+async fn silent_connection_and_failed_connect_fail_call_and_next_connect_follows() {
+    let (server, trace) = (Server::start(), Trace::start());
+    let proxy = Proxy::start(&server);
+    let manager = native_manager([proxy.url()]);
+    stay_idle(&manager).await;
+    proxy.blackhole();
+    proxy.reject_connections(0, usize::MAX);
+    let (replies, ()) = tokio::join!(with_timeout(manager.ping()), async {
+        wait_for_failed_connect(&trace).await;
+        advance_clock(NODE_TIMEOUT).await;
+    });
+    assert!(replies[0].round_trip().is_err());
+    proxy.reject_connections(0, 0);
+    wait_until_all_reply(&manager).await;
+}
+
+/// The node timeout is longer than the test may wait, so the call cannot have waited for the end of the health check.
+#[tokio::test]
+async fn new_connection_is_used_without_waiting_for_slow_health_check() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server);
+    let builder = LockManager::single(proxy.url()).node_timeout(2 * MAX_WAIT);
+    let manager = builder.ttl(LONG_TTL).build().unwrap();
+    stay_idle(&manager).await;
+    proxy.stall();
+    let guard = with_timeout(manager.lock("k").try_acquire()).await.unwrap();
+    with_timeout(guard.release()).await.unwrap();
 }
