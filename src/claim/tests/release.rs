@@ -242,6 +242,23 @@ async fn done_release_requires_majority_to_confirm_mark() {
     assert_eq!(was_held(&claim), Some(false));
 }
 
+/// In the last case, only the withdrawal detects the loss.
+#[tokio::test(start_paused = true)]
+async fn lost_lock_is_not_marked_done() {
+    for (loss, elapsed) in [
+        (Some(LossReason::Closed), Duration::ZERO),
+        (Some(LossReason::Taken), Duration::ZERO),
+        (None, VALIDITY),
+    ] {
+        let claim = held_by_all();
+        claim.update_lease(|lease| lease.done_for = Some(60 * SECOND));
+        loss.into_iter().for_each(|reason| claim.mark_lost(reason));
+        advance(elapsed).await;
+        claim.withdraw();
+        assert!(!claim.read(ClaimState::marks_done), "{loss:?}");
+    }
+}
+
 /// The locks of a closed manager stay valid until their deadline, and no longer.
 #[tokio::test(start_paused = true)]
 async fn missing_key_after_timed_out_release_counts_as_deleted() {
