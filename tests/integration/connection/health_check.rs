@@ -1,5 +1,6 @@
 //! Requests that wait for the health check of an idle connection. These tests choose the kind of connection themselves.
 
+use std::pin::pin;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use redlatch::{LockGuard, LockManager, Node, OwnerToken};
 
 use crate::support::{
     Fixture, LONG_TTL, MAX_WAIT, Proxy, Server, Trace, advance_clock, eventually, millis,
-    on_servers, pool_node, secs, wait_until_all_reply, with_timeout, without_timers,
+    on_servers, poll_times, pool_node, secs, wait_until_all_reply, with_timeout, without_timers,
 };
 
 /// Longer than the idle time after which a connection needs a health check.
@@ -167,19 +168,21 @@ async fn slow_pool_connection_is_kept_after_failed_connect() {
     assert_renewal_survives_failed_connect(pool_node).await;
 }
 
+/// The node timeout is so long that the connect timeout cannot end the health check within the test.
 #[tokio::test]
 async fn silent_connection_and_failed_connect_fail_call_and_next_connect_follows() {
     let (server, trace) = (Server::start(), Trace::start());
     let proxy = Proxy::start(&server);
-    let manager = native_manager([proxy.url()]);
+    let node_timeout = 2 * MAX_WAIT;
+    let manager = LockManager::single(proxy.url()).node_timeout(node_timeout).build().unwrap();
     stay_idle(&manager).await;
     proxy.blackhole();
     proxy.reject_connections(0, usize::MAX);
-    let (replies, ()) = tokio::join!(with_timeout(manager.ping()), async {
-        wait_for_failed_connect(&trace).await;
-        advance_clock(NODE_TIMEOUT).await;
-    });
-    assert!(replies[0].round_trip().is_err());
+    let mut ping = pin!(manager.ping());
+    assert!(poll_times(1, &mut ping).await.is_none());
+    wait_for_failed_connect(&trace).await;
+    advance_clock(node_timeout).await;
+    assert!(with_timeout(ping).await[0].round_trip().is_err());
     proxy.reject_connections(0, 0);
     wait_until_all_reply(&manager).await;
 }
