@@ -349,6 +349,24 @@ async fn resent_release_succeeds() {
 }
 
 #[tokio::test]
+async fn resent_complete_finds_its_mark_and_succeeds() {
+    let (cluster, proxy, manager) = cluster_behind_proxy();
+    let server = &cluster.servers[0];
+    with_timeout(manager.lock("other").acquire()).await.unwrap().release().await.unwrap();
+    let chosen = manager.lock("chosen").owner(OwnerToken::new("ann").unwrap());
+    for request in [manager.lock("random"), chosen] {
+        let guard = with_timeout(request.ttl(secs(600)).acquire()).await.unwrap();
+        let key = guard.key().to_owned();
+        // Otherwise the script that records a chosen owner's lock as held could be the one whose reply is lost.
+        with_timeout(guard.extend(secs(600))).await.unwrap();
+        let before = server.script_calls();
+        with_lost_reply(server, &proxy, guard.complete(secs(600))).await.unwrap();
+        assert!(server.script_calls() >= before + 2, "{key}: the release was sent twice");
+        assert!(with_timeout(manager.inspect(&key)).await.unwrap().is_done(), "{key}");
+    }
+}
+
+#[tokio::test]
 async fn resent_acquire_grants_once() {
     let (cluster, proxy, manager) = cluster_behind_proxy();
     let server = &cluster.servers[0];

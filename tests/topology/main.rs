@@ -28,6 +28,7 @@ mod cluster;
 mod cluster_fixture;
 mod connections;
 mod contention;
+mod done_marks;
 mod error_texts;
 mod failover;
 mod list;
