@@ -82,12 +82,13 @@ end
 -- The lock is not this attempt's. A late release ends up here, because a later attempt has another random owner token or
 -- another attempt ID. So does a repeated release whose first reply was lost, and that one must succeed again.
 local is_done_by_us = mark == DONE_MARK and value == DONE_MARK .. owner
-local is_kept_by_us = may_repeat and value == KEPT_MARK .. owner
+local is_kept_by_us = mark == KEPT_MARK and may_repeat and value == KEPT_MARK .. owner
 if id_matches and (is_done_by_us or is_kept_by_us) then return request_id end
 if value then return {request_id, NOT_OURS, counter} end
 
 local has_ended = id == attempt_id and (state == STATE_ENDED or fence == ended_fence)
-if has_ended and may_repeat and can_record_end then return request_id end
+-- Another release may have ended the lock, so only the mark itself shows that the work is marked as done.
+if has_ended and may_repeat and can_record_end and mark ~= DONE_MARK then return request_id end
 if is_chosen_owner and ended_fence and not has_ended then
   -- This fails on a full server. A late acquire is then not refused, and its lock ends with its TTL.
   redis.pcall('SET', fence_key, ended_fence, 'KEEPTTL')
