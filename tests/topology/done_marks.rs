@@ -1,4 +1,4 @@
-//! `complete` on a Redis Cluster, after somebody else has released the lock. The release script must not take that release for
+//! `complete` on a Redis Cluster, after another client has released the lock. The release script must not take that release for
 //! an earlier try of its own command.
 
 use std::{assert_matches, time::Duration};
